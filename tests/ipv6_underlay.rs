@@ -121,12 +121,12 @@ fn token(lab: &Lab) -> Result<String> {
     Ok(token.to_owned())
 }
 
-fn address(number: usize) -> Result<Ipv6Addr> {
+pub fn address(number: usize) -> Result<Ipv6Addr> {
     Ok(format!("2001:db8:{number}::5").parse()?)
 }
 
 /// Gives host `number` its IPv6 address and route.
-fn add_ipv6(lab: &Lab, number: usize) -> Result<()> {
+pub fn add_ipv6(lab: &Lab, number: usize) -> Result<()> {
     let ns = &lab.host(number).ns;
     let router = lab.router();
     let port = format!("to-{}", ns.label());

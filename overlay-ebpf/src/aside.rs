@@ -30,7 +30,7 @@ use crate::sockets::Kernel;
 use crate::time_wait::{self, Refusal};
 use crate::underlay::{self, Underlaid};
 use crate::{
-    done, drop_frame, ended, ingress, log, monitor, redispatch, segment, service, sockets,
+    done, drop_frame, ended, ingress, ipsec, log, monitor, redispatch, segment, service, sockets,
 };
 
 /// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
@@ -135,6 +135,17 @@ global_functions! {
     /// See [`underlay::needs_lease`].
     fn needs_lease(packet: &mut P) -> bool {
         underlay::needs_lease(packet)
+    }
+
+    /// See [`underlay::needs_ipsec`].
+    fn needs_ipsec(packet: &mut P, is_sent: bool) -> bool {
+        underlay::needs_ipsec(packet, is_sent)
+    }
+
+    /// See [`Underlaid::resend_by_stack`].
+    fn to_ipsec(packet: &mut P) -> i32 {
+        let sent = packet.resend_by_stack();
+        ended(packet, sent)
     }
 
     /// See [`underlay::is_on_path`].
@@ -345,7 +356,8 @@ fn punt<P: Aside>(packet: &mut P, kind: Kind, reason: Reason, vni: u32) -> Resul
         packet.resize(punt::TOO_BIG_KEEP)?;
     }
     let has_outer = !matches!(kind, Kind::FromPort);
-    if matches!(kind, Kind::FromOpened) && packet.gso_size() != 0 {
+    let is_decrypted = matches!(kind, Kind::FromOpened) || packet.ifindex() == ipsec::device();
+    if is_decrypted && packet.gso_size() != 0 {
         let ethertype = packet.load(ETH_LEN - 2).ok_or(DropReason::Truncated)?;
         let family = match u16::from_be_bytes(ethertype) {
             ETH_P_IP => Family::V4,
@@ -485,7 +497,7 @@ fn say_unsound<P: Packet>(packet: &mut P, family: Family) -> Result<(), DropReas
 
 /// Exchanges two adjacent fields of `N` bytes each. The first one is at `at`.
 #[inline(always)]
-fn exchange<P: Packet, const N: usize>(packet: &mut P, at: usize) -> Result<(), DropReason> {
+pub fn exchange<P: Packet, const N: usize>(packet: &mut P, at: usize) -> Result<(), DropReason> {
     let (mut first, mut second) = (Buffer::<N>::new(), Buffer::<N>::new());
     let first = packet.fill(at, &mut first).ok_or(DropReason::Truncated)?;
     let second = packet

@@ -17,10 +17,12 @@ mod handshakes;
 mod held;
 mod ingress;
 mod internal_error;
+mod ipsec;
 mod log;
 mod maps;
 mod monitor;
 mod nat;
+mod offload;
 #[allow(
     clippy::pointers_in_nomem_asm_block,
     clippy::undocumented_unsafe_blocks
@@ -80,13 +82,23 @@ pub fn ovl_uplink_xdp(ctx: XdpContext) -> u32 {
 /// tcx ingress on a port: frames from a container.
 #[classifier]
 pub fn ovl_port_tc(ctx: TcContext) -> i32 {
-    port(Skb::new(ctx.skb.skb))
+    let packet = Skb::new(ctx.skb.skb);
+    match offload::ovl_is_offload_harmless(packet.ctx) {
+        true => port(packet),
+        false => ended(&packet, Err(DropReason::SpoofedOffload)),
+    }
 }
 
-/// tcx ingress on the uplink: frames from the underlay.
+/// tcx ingress on the uplink, and on the device for [`ipsec`]: frames from the underlay.
 #[classifier]
 pub fn ovl_uplink_tc(ctx: TcContext) -> i32 {
     let packet = Skb::new(ctx.skb.skb);
+    if packet.ifindex() == ipsec::device() {
+        let action = ipsec::ovl_ipsec_receive(packet.ctx);
+        if action != ipsec::UNTOUCHED {
+            return action;
+        }
+    }
     match underlay::has_ethernet(&packet) {
         true => uplink(packet),
         false => Skb::PASS,
@@ -258,6 +270,9 @@ fn port<P: Aside>(mut packet: P) -> i32 {
 
 #[inline(always)]
 fn uplink<P: Aside>(mut packet: P) -> i32 {
+    if ipsec::device() != 0 && packet.needs_ipsec(false) {
+        return P::PASS;
+    }
     let mut slot = Slot::uninit();
     let decided = decide_uplink(&packet, &mut slot);
     // SAFETY: `decide_uplink` has written it when it returned Ok.
@@ -600,6 +615,28 @@ fn send<P: Aside>(
     call: Call,
 ) -> Result<i32, DropReason> {
     call.tell_apart();
+    // After encapsulation, the kernel's device could no longer segment the frame.
+    if ipsec::device() != 0
+        && let Verdict::Encap {
+            dst,
+            meta,
+            vni,
+            seal: false,
+            ..
+        }
+        | Verdict::Return {
+            dst,
+            meta,
+            vni,
+            seal: false,
+            ..
+        } = *verdict
+    {
+        let action = packet.send_by_stack(dst, vni, meta.tos);
+        if action != ipsec::UNTOUCHED {
+            return Ok(action);
+        }
+    }
     let (vtep, dst, meta, vni): (&VtepEntry, &Ip16, Meta, u32) = match *verdict {
         Verdict::Encap {
             vtep,

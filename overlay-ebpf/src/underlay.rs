@@ -16,31 +16,32 @@ use overlay_common::punt::{Kind, Reason};
 use overlay_common::underlay::{PathKey, Underlay};
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{
-    ETH_LEN, ETH_P_8021Q, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Mac, PROTO_UDP, UDP_LEN,
+    ETH_LEN, ETH_P_8021Q, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, Mac, PROTO_UDP, UDP_LEN,
     VLAN_ID_MASK, be16, word, words,
 };
 
 use crate::aside::{Aside, fits, mark};
+use crate::ipsec;
 use crate::maps::Maps;
 use crate::packet::{Buffer, Packet, Skb, Xdp};
 
 #[map]
-static OVL_UNDERLAY: Array<Underlay> = Array::pinned(1, 0);
+pub static OVL_UNDERLAY: Array<Underlay> = Array::pinned(1, 0);
 #[map]
-static OVL_PATHS: HashMap<PathKey, u32> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
+pub static OVL_PATHS: HashMap<PathKey, u32> = HashMap::pinned(1 << 16, BPF_F_NO_PREALLOC);
 
-const AF_INET: u8 = 2;
+pub const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const VLAN_LEN: usize = 4;
 
 /// Where the addresses of an outer IP header are.
 #[derive(Clone, Copy)]
-struct At {
+pub struct At {
     v4: usize,
     v6: usize,
 }
 const SOURCE: At = At { v4: 12, v6: 8 };
-const DESTINATION: At = At { v4: 16, v6: 24 };
+pub const DESTINATION: At = At { v4: 16, v6: 24 };
 
 /// The kernel's `struct bpf_fib_lookup`, without its unions.
 #[repr(C, align(8))]
@@ -81,11 +82,23 @@ pub trait Underlaid: Packet {
 
     /// Removes a priority tag that is in the metadata.
     fn clear_tag(&mut self) -> Result<(), DropReason>;
+
+    /// Sends it through the kernel's stack, for [`ipsec`]. It has outer headers.
+    fn resend_by_stack(&mut self) -> Result<i32, DropReason>;
+
+    /// See [`ipsec::ovl_ipsec_send`]. Only tc programs can do that.
+    #[inline(always)]
+    fn send_by_stack(&self, _vtep: &Ip16, _vni: u32, _tos: u8) -> i32 {
+        ipsec::UNTOUCHED
+    }
 }
 
 /// Sends a frame with outer headers to its VTEP. It is addressed to the next hop on `ifindex`.
 #[inline(always)]
 pub fn send<P: Aside>(packet: &P, ifindex: u32) -> Result<i32, DropReason> {
+    if ipsec::device() != 0 && packet.needs_ipsec(true) {
+        return Ok(packet.to_ipsec());
+    }
     // SAFETY: the helper only reads a clock.
     let now = unsafe { bpf_ktime_get_coarse_ns() };
     if OVL_UNDERLAY.get(0).is_some_and(|it| now < it.lease_ns) && packet.can_leave() {
@@ -112,7 +125,18 @@ pub fn accept<P: Aside>(packet: &mut P) -> Result<(), DropReason> {
 /// Whether a tunnel packet has come in on a path to its sender.
 #[inline(always)]
 pub fn is_on_path<P: Packet>(packet: &P) -> bool {
-    has_path(packet, packet.ifindex(), SOURCE)
+    // The sender of what comes by the device has been checked before.
+    packet.ifindex() == ipsec::device() || has_path(packet, packet.ifindex(), SOURCE)
+}
+
+/// Whether a frame with outer headers has yet to pass the host's [`ipsec`].
+#[inline(always)]
+pub fn needs_ipsec<P: Packet>(packet: &P, is_sent: bool) -> bool {
+    let is_covered = match is_sent {
+        true => has_path(packet, PathKey::IPSEC, DESTINATION),
+        false => packet.ifindex() != ipsec::device() && has_path(packet, PathKey::IPSEC, SOURCE),
+    };
+    is_covered && ipsec::is_vxlan(packet)
 }
 
 /// Whether a frame with outer headers is for a VTEP with [`PathKey::NEEDS_LEASE`].
@@ -132,7 +156,7 @@ fn has_path<P: Packet>(packet: &P, ifindex: u32, at: At) -> bool {
 
 /// Reads an outer address, IPv4-mapped if it is IPv4. Returns its family, or 0.
 #[inline(always)]
-fn read_address<P: Packet>(packet: &P, at: At, to: &mut [u32; 4]) -> u8 {
+pub fn read_address<P: Packet>(packet: &P, at: At, to: &mut [u32; 4]) -> u8 {
     let family = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
         Some(ETH_P_IP) => packet.read(ETH_LEN + at.v4, |ip: &[u8; 4]| {
             *to = [0, 0, 0xffff_u32.to_be(), word(ip, 0)];
@@ -211,6 +235,16 @@ impl Underlaid for Skb {
             false => Ok(()),
         }
     }
+
+    #[inline(always)]
+    fn resend_by_stack(&mut self) -> Result<i32, DropReason> {
+        ipsec::resend(self)
+    }
+
+    #[inline(always)]
+    fn send_by_stack(&self, vtep: &Ip16, vni: u32, tos: u8) -> i32 {
+        ipsec::ovl_ipsec_send(self.ctx, vtep, vni, tos)
+    }
 }
 
 impl Underlaid for Xdp {
@@ -235,15 +269,26 @@ impl Underlaid for Xdp {
                 _ => return self.redirect(ifindex),
             }
         }
-        // It comes back from the punt link to a tc program, which can do the rest.
-        let config = mark(self, Kind::ToVtep, Some(Reason::CantEncap))?;
-        self.redirect(config.punt_ifindex)
+        leave_to_tc(self)
+    }
+
+    #[inline(always)]
+    fn resend_by_stack(&mut self) -> Result<i32, DropReason> {
+        fits(self, 0)?;
+        leave_to_tc(self)
     }
 
     #[inline(always)]
     fn clear_tag(&mut self) -> Result<(), DropReason> {
         Ok(())
     }
+}
+
+/// Sends a frame with outer headers over the punt link, and back to a tc program.
+#[inline(always)]
+fn leave_to_tc(packet: &mut Xdp) -> Result<i32, DropReason> {
+    let config = mark(packet, Kind::ToVtep, Some(Reason::CantEncap))?;
+    packet.redirect(config.punt_ifindex)
 }
 
 /// Removes a priority tag (802.1Q with VLAN 0) from the frame's bytes. Linux ignores it as well.

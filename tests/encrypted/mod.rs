@@ -12,7 +12,6 @@ mod agreement;
 mod blocked;
 mod encap;
 mod hostile;
-mod ipsec;
 mod keys;
 mod linux;
 mod linux_frames;
@@ -233,7 +232,7 @@ fn datagrams(from: &Container, to: &Container) -> Result<()> {
 }
 
 /// Sends a UDP super-packet, as QUIC servers do: many datagrams with one call.
-fn datagrams_at_once(from: &Container, to: &Container) -> Result<()> {
+pub fn datagrams_at_once(from: &Container, to: &Container) -> Result<()> {
     const LEN: usize = 1200;
     let inbox = to.ns.within(|| Ok(UdpSocket::bind((to.ip, 7002))?))?;
     inbox.set_read_timeout(Some(Duration::from_secs(30)))?;

@@ -44,7 +44,7 @@ const AF_XDP: &str = "kernel";
 /// [`Tests::only_on`] for no kernel.
 const ASKED: Option<&str> = Some("");
 
-const TESTS: [Tests; 11] = [
+const TESTS: [Tests; 13] = [
     Tests {
         target: "bpf_programs",
         chosen: &["--skip", dead_code::NAME],
@@ -82,6 +82,18 @@ const TESTS: [Tests; 11] = [
         chosen: &["linux", "--ignored"],
         emulated: &["linux_frames", "--ignored"],
         only_on: None,
+    },
+    Tests {
+        target: "ipsec",
+        chosen: &["ipsec::esp_", "--ignored"],
+        emulated: &["ipsec::esp_", "--ignored"],
+        only_on: Some("6.1"),
+    },
+    Tests {
+        target: "offloads",
+        chosen: &[],
+        emulated: &["a_checksum"],
+        only_on: Some("6.1"),
     },
     Tests {
         target: "crypt_queues",

@@ -35,7 +35,8 @@
 //! the agent, which recognizes the answer by its nonce. (A socket on the data port would keep the
 //! kernel from merging tunnelled packets: see `overlay_host::outer_gro`.) A request from the data
 //! port itself shows whether the requesting host's uplink carries frames for containers: its
-//! program takes the answer, and redirects it to the agent over the punt link.
+//! program takes the answer, and redirects it to the agent over the punt link. So do all answers
+//! of a host whose [IPsec](crate::underlay::PathKey::IPSEC) covers the requesting one.
 //!
 //! The agent's socket must send everything else without UDP checksums (`SO_NO_CHECK`; for IPv6
 //! `UDP_NO_CHECK6_TX`, and `UDP_NO_CHECK6_RX` to receive the answers), because XDP on a veth loses
@@ -155,10 +156,11 @@ pub const fn is_checksum_request(words: [u8; 4], magic: [u8; 4]) -> bool {
     is(CHECKSUM_REQUEST, words, magic)
 }
 
-/// Whether a message is the answer to a request, but not to a checksum probe.
+/// Whether a message is an answer that may come to the data port. Only XDP finds wrong checksums,
+/// and it answers to the request's port.
 #[inline(always)]
 pub const fn is_answer(words: [u8; 4], magic: [u8; 4]) -> bool {
-    is(ANSWER, words, magic)
+    is(ANSWER, words, magic) || is(CHECKSUM_SOUND, words, magic)
 }
 
 #[inline(always)]
@@ -199,7 +201,8 @@ mod tests {
         }
         assert_eq!(answered[8..12], UNSOUND);
         assert!(is_answer([0, 0, 0, 1], MAGIC));
-        assert!(!is_answer([0, 0, 0, 2], MAGIC));
+        assert!(is_answer([0, 0, 0, 2], MAGIC));
+        assert!(!is_answer(UNSOUND, MAGIC));
         for (at, value) in [(0, 0), (4, 1), (6, 1), (9, 1), (11, 0), (11, 4), (12, b'o')] {
             let mut broken = answered.clone();
             broken[at] = value;

@@ -93,7 +93,7 @@ pub enum Reason {
     /// A frame to a VIP that no backend can have: there is none, or the frame isn't part of a
     /// connection.
     NoBackend = 8,
-    /// The answer to an echo request that the agent has sent from the data port (uplink only).
+    /// The answer to an echo request, which has come to the data port (uplink only).
     Echo = 9,
 }
 

@@ -59,6 +59,34 @@ impl PacketSocket {
         }
     }
 
+    /// Makes it a socket for [`PacketSocket::send_offloaded`] alone.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn with_offloads(self) -> Result<PacketSocket> {
+        self.set(libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+        Ok(self)
+    }
+
+    /// Sends a frame whose checksum the kernel is to compute from `start` on, and to store `offset`
+    /// bytes further.
+    ///
+    /// # Errors
+    /// Same as [`PacketSocket::send`].
+    pub fn send_offloaded(&self, frame: &[u8], start: u16, offset: u16) -> io::Result<()> {
+        // A `struct virtio_net_hdr` with `VIRTIO_NET_HDR_F_NEEDS_CSUM`.
+        let flags = [1, 0, 0, 0, 0, 0];
+        self.send(
+            &[
+                &flags[..],
+                &start.to_ne_bytes(),
+                &offset.to_ne_bytes(),
+                frame,
+            ]
+            .concat(),
+        )
+    }
+
     /// Returns the next frame, or `None` if none arrives before `deadline`.
     ///
     /// # Errors
@@ -161,7 +189,7 @@ fn bind(name: &str) -> Result<PacketSocket> {
 impl PacketSocket {
     fn set(&self, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> Result<()> {
         let len = size_of_val(&value) as u32;
-        // SAFETY: an int, which both options take, and which outlives the call.
+        // SAFETY: an int, which all of our options take, and which outlives the call.
         check(unsafe {
             libc::setsockopt(
                 self.0.as_raw_fd(),

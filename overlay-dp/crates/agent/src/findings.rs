@@ -33,7 +33,7 @@ pub fn known(cluster: &Cluster, reconciler: &Reconciler, parts: &Components) -> 
         let is_pending = desired.ports.values().any(|own| own.port.labels.is_pending);
         report.add_with(is_pending, Code::InvalidLabel, subject, problem);
     }
-    parts.underlay.check(parts.sends_in_clear(), &mut report);
+    parts.underlay.check(&mut report);
     for (host, problem) in parts.encryption.faults(cluster, parts.datapath.tables()) {
         report.add_host(Code::EncryptionFails, &host, problem);
     }

@@ -5,15 +5,14 @@
 //!   sent:      this host ── peer request ──► another host's agent ── echo ──► our program ──► back
 //! ```
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
 use overlay_cluster::{Cluster, MemberState};
 use overlay_core::model::{Host, HostId};
-use tokio::sync::watch;
 
-use crate::datapath::{TestResult, XdpLoss};
+use crate::datapath::{Echoes, TestResult, XdpLoss};
 use crate::peer::{self, AgentRequest};
 use crate::reachability::Reachability;
 use crate::underlay::echo;
@@ -21,10 +20,17 @@ use crate::underlay::echo;
 /// The number of hosts that take part in a test. One response is enough.
 const SAMPLE_SIZE: usize = 3;
 
-/// Tests both directions. `echoes` has the nonce of the last echo that the slow path received.
-pub(crate) async fn test_uplink(cluster: &Cluster, echoes: watch::Receiver<u64>) -> TestResult {
+/// Tests both directions. The VTEPs that the host's IPsec has `covered` can't help, because the uplink's
+/// hook only passes their packets on.
+pub(crate) async fn test_uplink(
+    cluster: &Cluster,
+    echoes: &Echoes,
+    covered: &[IpAddr],
+) -> TestResult {
     let me = SocketAddr::new(cluster.local_addr(), cluster.me().data_port);
-    let peers = sample_neighbours(cluster, |host| !host.is_behind_nat());
+    let peers = sample_neighbours(cluster, |host| {
+        !host.is_behind_nat() && !covered.contains(&host.vtep)
+    });
     let vteps: Vec<SocketAddr> = peers.iter().map(data_addr).collect();
     if vteps.is_empty() {
         return TestResult::Inconclusive;
@@ -32,7 +38,7 @@ pub(crate) async fn test_uplink(cluster: &Cluster, echoes: watch::Receiver<u64>)
     match echo::answers_to_data_port(me, &vteps, echoes).await {
         Ok(true) => {}
         Ok(false) => {
-            return match echo::answers(me.ip(), &vteps).await {
+            return match echo::answers(me.ip(), &vteps, echoes).await {
                 Ok(true) => TestResult::Failed(XdpLoss::Received),
                 _ => TestResult::Inconclusive,
             };
@@ -67,6 +73,7 @@ pub(crate) async fn request_probe(cluster: &Cluster, host: HostId) -> Option<boo
 pub(crate) async fn probe_requester(
     cluster: &Cluster,
     peers: &Reachability,
+    echoes: &Echoes,
     host: HostId,
 ) -> Result<bool> {
     let requester = peers.status(host);
@@ -74,7 +81,7 @@ pub(crate) async fn probe_requester(
     if let Some(works) = requester.nat_path_works() {
         return Ok(works);
     }
-    Ok(echo::answers(cluster.local_addr(), &[data_addr(&requester.host)]).await?)
+    Ok(echo::answers(cluster.local_addr(), &[data_addr(&requester.host)], echoes).await?)
 }
 
 /// Returns a few neighbours that are up and match `filter`, starting at a random one.

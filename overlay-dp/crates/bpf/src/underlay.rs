@@ -29,6 +29,17 @@ impl Bpf {
         self.change_underlay(|it| Underlay { checks_paths, ..it })
     }
 
+    /// Changes [`Underlay::ipsec_device`].
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn change_ipsec_device(&mut self, change: impl FnOnce(u32) -> u32) -> Result<()> {
+        self.change_underlay(|it| Underlay {
+            ipsec_device: change(it.ipsec_device),
+            ..it
+        })
+    }
+
     /// Removes the paths that are not in the tables, except those of VTEPs without a route.
     ///
     /// # Errors

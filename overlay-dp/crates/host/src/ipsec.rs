@@ -1,4 +1,4 @@
-//! The host's own IPsec policies (ip-xfrm(8)), which say what may only leave it encrypted.
+//! The host's own IPsec policies (ip-xfrm(8)), which say what may only leave and arrive encrypted.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,11 +11,14 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::sys::protocols::NETLINK_XFRM;
 use rtnetlink::sys::{Socket, SocketAddr};
+use tokio::io::unix::AsyncFd;
 
-use crate::{Error, Result, Uplink};
+use crate::{Error, Result};
 
 /// These are from linux/xfrm.h.
 const XFRM_MSG_GETPOLICY: u16 = 0x15;
+const XFRMGRP_POLICY: u32 = 8;
+const XFRM_POLICY_IN: u8 = 0;
 const XFRM_POLICY_OUT: u8 = 1;
 const XFRM_POLICY_BLOCK: u8 = 1;
 const XFRMA_TMPL: u16 = 5;
@@ -24,64 +27,108 @@ const XFRMA_IF_ID: u16 = 31;
 /// Length of a `struct xfrm_userpolicy_info`. Attributes follow it.
 const INFO_LEN: usize = 168;
 
-/// Returns those of the addresses `to` for which the host has an IPsec policy that applies to UDP
-/// from any port of the uplink's address to `port`.
-///
-/// # Errors
-/// Returns an error if the kernel refuses to list its policies.
-pub fn protected(uplink: &Uplink, to: &[IpAddr], port: u16) -> Result<Vec<IpAddr>> {
-    let policies = match policies() {
-        // The kernel has no IPsec.
-        Err(error) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => Vec::new(),
-        policies => policies.map_err(|e| Error::kernel("list the IPsec policies", e))?,
-    };
-    let from = (uplink.addr, uplink.ifindex);
-    let protected = |to: &IpAddr| is_protected(&policies, from, (*to, port));
-    Ok(to.iter().copied().filter(protected).collect())
+/// The policies that may apply to a UDP port's tunnel packets.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Policies(Vec<Policy>);
+
+impl Policies {
+    /// Reads the policies for packets to `port`, in both directions.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses to list them.
+    pub fn read(port: u16) -> Result<Policies> {
+        let mut all = match policies() {
+            Err(error) if has_no_ipsec(&error) => Vec::new(),
+            policies => policies.map_err(|e| Error::kernel("list the IPsec policies", e))?,
+        };
+        all.retain(|policy| (policy.port.0 ^ port) & policy.port.1 == 0);
+        Ok(Policies(all))
+    }
+
+    /// Whether packets between the two addresses may need IPsec, or be blocked, in either direction.
+    /// In doubt they may: the kernel has the last word.
+    pub fn may_cover(&self, local: IpAddr, remote: IpAddr) -> bool {
+        [XFRM_POLICY_IN, XFRM_POLICY_OUT].iter().any(|direction| {
+            let applying = self.0.iter().filter(|policy| {
+                policy.direction == *direction
+                    && policy.local.contains(local)
+                    && policy.remote.contains(remote)
+            });
+            // The lowest number is the highest priority.
+            let first = applying.min_by_key(|policy| (policy.priority, !policy.protects));
+            first.is_some_and(|policy| policy.protects)
+        })
+    }
 }
 
-fn is_protected(policies: &[Policy], from: (IpAddr, u32), to: (IpAddr, u16)) -> bool {
-    let applying = policies.iter().filter(|policy| policy.applies(from, to));
-    // The lowest number is the highest priority.
-    let first = applying.min_by_key(|policy| policy.priority);
-    first.is_some_and(|policy| policy.protects)
+/// The kernel's notifications about policies.
+pub struct PolicyChanges(Option<AsyncFd<Socket>>);
+
+impl PolicyChanges {
+    /// Subscribes to those of the calling thread's namespace.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel has IPsec, but refuses.
+    pub fn subscribe() -> Result<PolicyChanges> {
+        let subscribed = Socket::new(NETLINK_XFRM).and_then(|mut socket| {
+            socket.bind(&SocketAddr::new(0, XFRMGRP_POLICY))?;
+            socket.set_non_blocking(true)?;
+            AsyncFd::new(socket)
+        });
+        match subscribed {
+            Ok(socket) => Ok(PolicyChanges(Some(socket))),
+            Err(error) if has_no_ipsec(&error) => Ok(PolicyChanges(None)),
+            Err(error) => Err(Error::kernel(
+                "subscribe to changes of IPsec policies",
+                error,
+            )),
+        }
+    }
+
+    /// Waits until a policy may have changed. Cancel safe.
+    pub async fn wait(&self) {
+        if let Some(socket) = &self.0
+            && let Ok(mut ready) = socket.readable().await
+        {
+            // The contents don't matter, and neither does an error that reports lost messages.
+            let mut discard =
+                |socket: &AsyncFd<Socket>| socket.get_ref().recv(&mut &mut [0; 1][..], 0);
+            while let Ok(Ok(_)) = ready.try_io(&mut discard) {}
+        } else {
+            std::future::pending().await
+        }
+    }
 }
 
-/// A policy for packets that leave the host.
-#[derive(Clone, Debug)]
+fn has_no_ipsec(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EPROTONOSUPPORT)
+}
+
+/// A policy for UDP that the host itself sends or receives.
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Policy {
-    src: IpNetwork,
-    dst: IpNetwork,
-    /// 0 for all protocols.
-    protocol: u8,
+    local: IpNetwork,
+    remote: IpNetwork,
+    direction: u8,
     /// The destination port, and its bits that count.
     port: (u16, u16),
-    /// The interface, or 0 for all.
-    ifindex: u32,
     priority: u32,
-    /// Whether the packets may only leave encrypted, or not at all.
+    /// Whether the packets may only pass encrypted, or not at all.
     protects: bool,
 }
 
 impl Policy {
-    fn applies(&self, from: (IpAddr, u32), to: (IpAddr, u16)) -> bool {
-        let (port, mask) = self.port;
-        self.src.contains(from.0)
-            && self.dst.contains(to.0)
-            && [0, PROTO_UDP].contains(&self.protocol)
-            && to.1 & mask == port & mask
-            && [0, from.1].contains(&self.ifindex)
-    }
-
-    /// Parses the kernel's description. `None` for policies that don't apply to tunnels: those for
-    /// packets that come in, that have a mark, leave through an xfrm interface, or have a certain
-    /// source port.
+    /// Parses the kernel's description. `None` for policies that can't protect tunnels, and for
+    /// exemptions that may only apply to some of their packets.
     fn read(info: &[u8; INFO_LEN], attributes: &[u8]) -> Option<Policy> {
-        let [mut marked, mut has_template] = [false; 2];
+        let [mut has_mark, mut has_template] = [false; 2];
         for attribute in NlasIterator::new(attributes).flatten() {
+            let is_set = attribute.value().iter().take(4).any(|byte| *byte != 0);
             match attribute.kind() {
                 XFRMA_TMPL => has_template = true,
-                XFRMA_MARK | XFRMA_IF_ID => marked |= attribute.value().iter().any(|b| *b != 0),
+                XFRMA_MARK => has_mark = is_set,
+                // It only applies to what is routed into an xfrm interface.
+                XFRMA_IF_ID if is_set => return None,
                 _ => {}
             }
         }
@@ -95,18 +142,25 @@ impl Policy {
             };
             IpNetwork::new(ip, prefix).ok()
         };
-        let (source_port_mask, direction, action) = (half(38), info[160], info[161]);
-        if direction != XFRM_POLICY_OUT || marked || source_port_mask != 0 {
-            return None;
-        }
-        Some(Policy {
-            dst: network(0, info[42])?,
-            src: network(16, info[43])?,
-            protocol: info[44],
-            port: (half(32), half(34)),
-            ifindex: word(48)?,
+        let (dst, src) = (network(0, info[42])?, network(16, info[43])?);
+        let (local, remote) = match info[160] {
+            XFRM_POLICY_IN => (dst, src),
+            XFRM_POLICY_OUT => (src, dst),
+            _ => return None,
+        };
+        let protects = has_template || info[161] == XFRM_POLICY_BLOCK;
+        let (source_port_mask, port_mask, ifindex) = (half(38), half(34), word(48)?);
+        let is_partial = has_mark || source_port_mask != 0 || ifindex != 0;
+        // A firewall rule may mark tunnel packets, but a policy for everything is that of a VTI.
+        let is_vti = has_mark && remote.prefix() == 0 && port_mask == 0;
+        let is_udp = [0, PROTO_UDP].contains(&info[44]);
+        (is_udp && !is_vti && (protects || !is_partial)).then_some(Policy {
+            local,
+            remote,
+            direction: info[160],
+            port: (half(32), port_mask),
             priority: word(152)?,
-            protects: has_template || action == XFRM_POLICY_BLOCK,
+            protects,
         })
     }
 }
@@ -163,45 +217,5 @@ impl NetlinkDeserializable for Message {
             .split_first_chunk()
             .ok_or_else(|| DecodeError::from("an IPsec policy that is too short"))?;
         Ok(Message(Policy::read(info, attributes)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_policy_with_the_lowest_priority_number_decides() {
-        let all = Policy {
-            src: "0.0.0.0/0".parse().unwrap(),
-            dst: "192.0.2.0/24".parse().unwrap(),
-            protocol: 0,
-            port: (0, 0),
-            ifindex: 0,
-            priority: 10,
-            protects: true,
-        };
-        let but_tunnels = Policy {
-            protocol: PROTO_UDP,
-            port: (4789, 0xffff),
-            priority: 5,
-            protects: false,
-            ..all.clone()
-        };
-        let is = |policies: &[Policy], to: &str| {
-            let from = ("198.51.100.1".parse().unwrap(), 2);
-            is_protected(policies, from, (to.parse().unwrap(), 4789))
-        };
-        assert!(is(std::slice::from_ref(&all), "192.0.2.7"));
-        assert!(!is(std::slice::from_ref(&all), "203.0.113.7"));
-        assert!(!is(std::slice::from_ref(&all), "2001:db8::1"));
-        assert!(!is(&[all.clone(), but_tunnels.clone()], "192.0.2.7"));
-        let late = Policy {
-            priority: 20,
-            ..but_tunnels
-        };
-        assert!(is(&[late, all.clone()], "192.0.2.7"));
-        let elsewhere = Policy { ifindex: 3, ..all };
-        assert!(!is(&[elsewhere], "192.0.2.7"));
     }
 }

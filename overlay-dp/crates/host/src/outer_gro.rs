@@ -8,6 +8,8 @@
 //! Packets that arrive on an interface without our programs, or for another address of the host, do
 //! reach the device. It has no VNI (`vnifilter`) and drops them. Otherwise, anyone who can reach
 //! the port could put frames into the host's own stack.
+//!
+//! Only for the host's IPsec does the device carry packets: see [`Netlink::open_outer_gro`].
 
 use futures_util::TryStreamExt;
 use rtnetlink::LinkVxlan;
@@ -65,9 +67,47 @@ impl Netlink {
                 }),
             };
         }
+        self.add_outer_gro(port, owner, false).await
+    }
+
+    /// Replaces the device with one that accepts every VNI, or with an idle one, unless it is of that
+    /// kind. Returns an open device, which is down if it is new: attach a program that takes all of
+    /// its frames before you bring it up.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub async fn open_outer_gro(
+        &self,
+        port: u16,
+        owner: &str,
+        is_open: bool,
+    ) -> Result<Option<LinkInfo>> {
+        let name = name(port);
+        let request = self.handle.link().get().match_name(name.clone());
+        let was_open = match Box::pin(request.execute()).try_next().await {
+            Ok(link) => link.is_some_and(|link| {
+                vxlan_info(&link).is_some_and(|info| !info.contains(&InfoVxlan::Vnifilter(true)))
+            }),
+            Err(e) if errno(&e) == Some(libc::ENODEV) => false,
+            Err(e) => return Err(Error::netlink(format!("look for {name}"), e)),
+        };
+        if was_open != is_open {
+            self.delete_owned(&name, owner).await?;
+            self.add_outer_gro(port, owner, is_open).await?;
+            self.give_headroom(&name, owner).await;
+        }
+        Ok(self
+            .link(&name)
+            .await?
+            .filter(|link| is_open && link.is_owned_by(owner)))
+    }
+
+    async fn add_outer_gro(&self, port: u16, owner: &str, is_open: bool) -> Result<()> {
+        let name = name(port);
         let message = LinkVxlan::new(&name, 0)
             .collect_metadata(true)
-            .vnifilter(true)
+            .vnifilter(!is_open)
+            .udp_zero_csum6_rx(is_open)
             .learning(false)
             .port(port)
             .append_extra_attribute(LinkAttribute::Group(birth_mark(owner)))
@@ -80,8 +120,11 @@ impl Netlink {
         let finish = async {
             self.mark(&name, owner).await?;
             sysctl::disable_ipv6(&name)?;
-            // This opens its socket.
-            self.set_up(&name).await
+            if !is_open {
+                // This opens its socket.
+                self.set_up(&name).await?;
+            }
+            Ok(())
         };
         let done = finish.await;
         if done.is_err()
@@ -93,17 +136,22 @@ impl Netlink {
     }
 }
 
-fn vxlan_port(link: &LinkMessage) -> Option<u16> {
+fn vxlan_info(link: &LinkMessage) -> Option<&Vec<InfoVxlan>> {
     let infos = link.attributes.iter().find_map(|a| match a {
         LinkAttribute::LinkInfo(infos) => Some(infos),
         _ => None,
     })?;
-    let vxlan = infos.iter().find_map(|info| match info {
+    infos.iter().find_map(|info| match info {
         InfoAttribute::Data(InfoData::Vxlan(vxlan)) => Some(vxlan),
         _ => None,
-    })?;
-    vxlan.iter().find_map(|attribute| match attribute {
-        InfoVxlan::Port(port) => Some(*port),
-        _ => None,
     })
+}
+
+fn vxlan_port(link: &LinkMessage) -> Option<u16> {
+    vxlan_info(link)?
+        .iter()
+        .find_map(|attribute| match attribute {
+            InfoVxlan::Port(port) => Some(*port),
+            _ => None,
+        })
 }

@@ -242,7 +242,7 @@ enum Echo {
     Request,
     /// A checksum probe with a wrong checksum, which must be answered, too.
     Unsound,
-    /// An answer for the agent, which has sent the request from the data port.
+    /// An answer for the agent.
     Answer,
 }
 

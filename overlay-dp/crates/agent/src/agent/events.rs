@@ -70,16 +70,13 @@ impl Agent {
                 self.reconcile_port_hooks().await;
             }
             Due::Probes => self.reconcile_offloads().await,
+            Due::Ipsec => {}
         }
     }
 
     pub(super) async fn on_tick(&mut self) {
-        let sends_in_clear = self.parts.sends_in_clear();
         let parts = &mut self.parts;
-        parts
-            .underlay
-            .on_tick(sends_in_clear, &parts.datapath)
-            .await;
+        parts.underlay.on_tick(&mut parts.datapath).await;
         parts.egress.retry().await;
         parts.remote.retry();
         parts.disk.fill_reserve();

@@ -278,6 +278,7 @@ async fn take_over(
     };
     // The tables get all that is known before the maps change, so that traffic never meets a
     // part of it.
+    parts.underlay.follow_ipsec(&mut parts.datapath);
     parts.statics().load().await;
     for event in known {
         parts.underlay.on_cluster(&event, &mut parts.datapath).await;

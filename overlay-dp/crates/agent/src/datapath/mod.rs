@@ -47,7 +47,7 @@ pub use proof::load as load_proof;
 pub use proof::{Evidence, XdpLoss};
 pub use punt_socket::PuntSocket;
 pub use setup::{Prepared, crypt_link, crypt_queues, load_programs, prepare};
-pub use slow::SlowThread;
+pub use slow::{Echoes, SlowThread};
 pub use tables::SharedTables;
 pub use takeover::POLL_INTERVAL as TAKEOVER_POLL_INTERVAL;
 use takeover::Takeover;

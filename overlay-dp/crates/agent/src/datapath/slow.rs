@@ -20,10 +20,12 @@ use overlay_common::layout::NeighbourKey;
 use overlay_common::monitor::Report;
 use overlay_common::wire::Mac;
 use overlay_core::model::ip_addr;
-use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
+use overlay_core::slowpath::{
+    DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, SlowPath,
+};
 use overlay_core::tables::MapUpdate;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast};
 
 use super::dns_queue::{DnsQueue, DnsReply, count};
 use super::held_queries::HeldQueries;
@@ -43,6 +45,11 @@ const UPDATES: usize = 4096;
 const ANNOUNCED: usize = 256;
 /// Maximum number of reports of dropped frames that wait for the agent.
 const REPORTS: usize = 256;
+/// Maximum number of answers to echo requests that wait for a reader.
+const ECHOES: usize = 1024;
+
+/// The answers to echo requests that come to the data port, and not to their request's socket.
+pub type Echoes = broadcast::Sender<EchoReply>;
 
 /// What the agent asks of the thread.
 enum Command {
@@ -66,8 +73,7 @@ struct Shared {
     /// The members of multicast groups, as last reported. `None` until they are known.
     members: Mutex<Option<Arc<[MdbEntry]>>>,
     members_shown: Notify,
-    /// The nonce of the last answer to an echo request that was sent from the data port.
-    echo: watch::Sender<u64>,
+    echoes: Echoes,
     /// Dropped frames by reason. Only the thread writes these.
     drops: [AtomicU64; DropReason::COUNT],
     /// Dropped fragments to services' VIPs.
@@ -109,7 +115,7 @@ impl SlowThread {
             dns: Arc::clone(&dns),
             members: Mutex::default(),
             members_shown: Notify::new(),
-            echo: watch::Sender::default(),
+            echoes: Echoes::new(ECHOES),
             drops: std::array::from_fn(|_| AtomicU64::new(0)),
             fragments: AtomicU64::new(0),
             received: AtomicU64::new(0),
@@ -207,9 +213,9 @@ impl SlowThread {
         self.shared.members.lock().clone()
     }
 
-    /// Reports the nonces of answers to echo requests that were sent from the data port.
-    pub fn echoes(&self) -> watch::Receiver<u64> {
-        self.shared.echo.subscribe()
+    /// See [`Echoes`].
+    pub fn echoes(&self) -> &Echoes {
+        &self.shared.echoes
     }
 
     /// Number of fragments to services' VIPs that the slow path has dropped.
@@ -380,8 +386,9 @@ impl Output for Sender<'_> {
         count(&self.shared.dns.refused);
     }
 
-    fn echo(&mut self, nonce: u64) {
-        self.shared.echo.send_replace(nonce);
+    fn echo(&mut self, reply: EchoReply) {
+        // Nobody may be waiting for it.
+        let _ = self.shared.echoes.send(reply);
     }
 
     fn fragment_to_service(&mut self) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use overlay_api::datapath::{Hook, HookKind};
 use overlay_bpf::Site;
+use overlay_common::underlay::Underlay;
 
 use super::Datapath;
 use super::setup::PUNT_NEAR;
@@ -22,6 +23,29 @@ impl Datapath {
         if let Err(error) = self.bpf.lease_next_hops(LEASE) {
             tracing::error!("can't renew the lease of the next hops: {error:#}");
         }
+    }
+
+    /// Makes the programs look for VTEPs that IPsec covers. Until there is a device, those are cut off.
+    pub fn expect_ipsec(&mut self) {
+        let at_least_none = |device| {
+            if device == 0 {
+                Underlay::NO_DEVICE
+            } else {
+                device
+            }
+        };
+        if let Err(error) = self.bpf.change_ipsec_device(at_least_none) {
+            tracing::error!("can't make tunnels obey the host's IPsec: {error:#}");
+        }
+    }
+
+    /// Sets the device for those VTEPs. Without policies, the programs stop looking for them.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn set_ipsec_device(&mut self, ifindex: Option<u32>, has_policies: bool) -> Result<()> {
+        let none = if has_policies { Underlay::NO_DEVICE } else { 0 };
+        self.bpf.change_ipsec_device(|_| ifindex.unwrap_or(none))
     }
 
     /// Makes the uplink program run on these interfaces, which routes to VTEPs use, and on the
@@ -50,7 +74,7 @@ impl Datapath {
         for ifindex in wanted.iter().copied() {
             let is_hooked = |hook: &Hook| is_uplink(hook) && hook.ifindex == ifindex;
             if let Some(name) = name_of(ifindex).filter(|_| !self.hooks.iter().any(is_hooked)) {
-                let why = "a route to another host uses it";
+                let why = "tunnels from other hosts arrive there";
                 let hook = self
                     .bpf
                     .attach(Site::Uplink, HookKind::Tcx, &name, ifindex, why);

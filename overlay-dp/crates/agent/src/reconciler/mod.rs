@@ -94,12 +94,6 @@ impl Components {
             datapath: &self.datapath,
         }
     }
-
-    /// Whether this host has a port or a static entry in a network that isn't encrypted.
-    pub fn sends_in_clear(&self) -> bool {
-        let (tables, mut networks) = (self.datapath.tables().read(), self.ports.state().networks());
-        networks.any(|vni| tables.network(vni).is_some_and(|it| !it.encrypted))
-    }
 }
 
 impl Reconciler {

@@ -1,46 +1,84 @@
-//! Warns if the host's own IPsec would encrypt what goes to other VTEPs. The programs send VXLAN
-//! frames to the NIC past the kernel's IPsec, so these leave in the clear all the same.
+//! Follows the host's own IPsec policies. The programs would send past them, so the tunnels of each
+//! VTEP that a policy may cover pass through the vxlan device on the data port, and the kernel decides.
 
 use std::net::IpAddr;
 
-use super::Underlay;
+use anyhow::{Result, ensure};
+use overlay_core::model::is_path_addr;
+use overlay_host::ipsec::Policies;
 
-/// What is wrong with a VTEP for which the host has such a policy.
-pub(super) const PAST_IPSEC: &str = "an IPsec policy of this host covers this VTEP, but the frames \
-                                     of unencrypted networks go there in the clear: switch them \
-                                     with 'network update --encrypted'";
+use super::{DataPort, Underlay};
+use crate::datapath::Datapath;
 
 impl Underlay {
-    /// The VTEPs to which frames leave unencrypted that an IPsec policy would protect. There are
-    /// none if all networks of this host's containers are encrypted.
-    pub(super) fn past_ipsec(&self, sends_in_clear: bool) -> Vec<IpAddr> {
-        let vteps: Vec<IpAddr> = match sends_in_clear {
-            true => self.tables.read().vteps().map(|vtep| vtep.ip).collect(),
-            false => Vec::new(),
+    /// Reads the policies. From now on, nothing leaves past them.
+    pub fn follow_ipsec(&mut self, datapath: &mut Datapath) {
+        let policies = Policies::read(self.options.data_port).inspect_err(|error| {
+            tracing::warn!(%error, "all tunnels pass through the kernel's stack, which is slower");
+        });
+        let policies = policies.ok();
+        if policies != self.ipsec {
+            self.ipsec = policies;
+            if self.may_have_ipsec() {
+                datapath.expect_ipsec();
+            }
+            self.reconcile_covered_vteps(datapath);
+        }
+    }
+
+    /// Tells the programs which VTEPs are covered. The device follows with the next lookup.
+    pub(super) fn reconcile_covered_vteps(&mut self, datapath: &mut Datapath) {
+        for vtep in self.all_vteps() {
+            let next_hop = self.peers.read(|table| table.next_hop(vtep));
+            self.set_next_hop(vtep, next_hop, datapath);
+        }
+        datapath.flush();
+        self.next_hops.look_soon();
+    }
+
+    /// Whether a VTEP's tunnels pass through the kernel's stack. NAT paths do anyway.
+    pub(super) fn is_covered(&self, vtep: IpAddr) -> bool {
+        let covers = |policies: &Policies| policies.may_cover(self.uplink.addr, vtep);
+        !is_path_addr(vtep) && self.ipsec.as_ref().is_none_or(covers)
+    }
+
+    /// All such VTEPs.
+    pub fn covered_vteps(&self) -> Vec<IpAddr> {
+        let all = self.all_vteps().into_iter();
+        all.filter(|vtep| self.is_covered(*vtep)).collect()
+    }
+
+    /// Attaches the uplink program where tunnels arrive. While a VTEP is covered, that includes the
+    /// device, which must only be up with the program.
+    pub(super) async fn hook_interfaces_and_device(&self, datapath: &mut Datapath) -> Result<()> {
+        let (port, owner) = (self.options.data_port, self.options.instance.owner());
+        let is_needed = self.may_have_ipsec() && !self.covered_vteps().is_empty();
+        let device = match self.data_port {
+            DataPort::Device => self.host.open_outer_gro(port, &owner, is_needed).await?,
+            DataPort::Socket { .. } => None,
         };
-        if vteps.is_empty() {
-            return vteps;
+        let ifindex = device.as_ref().map(|link| link.index);
+        datapath.set_ipsec_device(ifindex, self.may_have_ipsec())?;
+        let mut interfaces = self.next_hops.interfaces();
+        interfaces.extend(ifindex);
+        datapath.hook_interfaces(interfaces)?;
+        if let Some(device) = device.filter(|link| !link.up) {
+            self.host.set_up(&device.name).await?;
+            tracing::info!(interface = %device.name, "tunnels that the host's IPsec covers pass through the kernel's stack");
         }
-        let port = self.options.data_port;
-        overlay_host::ipsec::protected(&self.uplink, &vteps, port).unwrap_or_else(|error| {
-            tracing::debug!(%error, "can't tell whether IPsec covers other hosts");
-            Vec::new()
-        })
+        ensure!(
+            !is_needed || ifindex.is_some(),
+            "an IPsec policy covers other hosts, which are cut off, because this kernel has no vxlan \
+             device: load the module vxlan, and restart the agent"
+        );
+        Ok(())
     }
 
-    /// Describes the first of these VTEPs, for `status`.
-    pub(super) fn ipsec_problem(&self, sends_in_clear: bool) -> Option<String> {
-        let first = self.past_ipsec(sends_in_clear).into_iter().next()?;
-        Some(format!("{first}: {PAST_IPSEC}"))
+    fn may_have_ipsec(&self) -> bool {
+        self.ipsec != Some(Policies::default())
     }
 
-    /// Says so in the log, once.
-    pub(super) fn warn_of_ipsec(&mut self, sends_in_clear: bool) {
-        if !self.watch.has_warned_of_ipsec
-            && let Some(problem) = self.ipsec_problem(sends_in_clear)
-        {
-            tracing::warn!("{problem}");
-            self.watch.has_warned_of_ipsec = true;
-        }
+    fn all_vteps(&self) -> Vec<IpAddr> {
+        self.tables.read().vteps().map(|vtep| vtep.ip).collect()
     }
 }

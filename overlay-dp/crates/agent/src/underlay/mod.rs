@@ -25,6 +25,7 @@ use overlay_common::underlay::PathKey;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
 use overlay_core::tables::NextHop;
+use overlay_host::ipsec::{Policies, PolicyChanges};
 use overlay_host::{HostEvent, Netlink, Uplink};
 
 use data_port::echo_socket;
@@ -60,6 +61,9 @@ pub struct Underlay {
     hook_problem: Option<String>,
     /// Whether the uplink had tc ingress filters at the last tick.
     has_ingress_filters: bool,
+    /// The host's IPsec policies for tunnel packets. If they can't be read, all VTEPs are covered.
+    ipsec: Option<Policies>,
+    ipsec_changes: PolicyChanges,
     prober: Prober,
     peers: Arc<Reachability>,
     started: Instant,
@@ -70,6 +74,8 @@ pub struct Underlay {
 pub enum Due {
     /// Changes on the host have been collected.
     Lookup,
+    /// The host's IPsec policies may have changed.
+    Ipsec,
     /// Probes have new results, or a peer's deadline has passed.
     Probes,
     /// The programs must be told that the next hops are still followed.
@@ -92,6 +98,7 @@ impl Underlay {
         let socket = echo_socket(uplink.addr)?;
         peers.update(|table, now| table.probes.set_checksums(!datapath.ports_use_xdp(), now));
         let paths = PathProbes::new(cluster.paths(), uplink.addr);
+        let echoes = datapath.slow().echoes().subscribe();
         let mut next_hops = NextHops::default();
         // An earlier agent may have left hooks on other interfaces.
         next_hops.look_soon();
@@ -110,7 +117,14 @@ impl Underlay {
             renewal: Instant::now(),
             hook_problem: None,
             has_ingress_filters: false,
-            prober: Prober::start(Arc::clone(&peers), socket, paths, options.data_port)?,
+            ipsec: Some(Policies::default()),
+            ipsec_changes: PolicyChanges::subscribe()?,
+            prober: Prober::start(
+                Arc::clone(&peers),
+                socket,
+                (paths, echoes),
+                options.data_port,
+            )?,
             peers,
             started: Instant::now(),
         };
@@ -170,6 +184,7 @@ impl Underlay {
     pub async fn wait(&self) -> Due {
         tokio::select! {
             () = self.next_hops.wait() => Due::Lookup,
+            () = self.ipsec_changes.wait() => Due::Ipsec,
             () = self.peers.wait_for_actions() => Due::Probes,
             () = tokio::time::sleep_until(self.renewal.into()) => Due::Renewal,
         }
@@ -188,8 +203,9 @@ impl Underlay {
                 let marked = self.next_hops.take_marked();
                 self.check_uplink(datapath).await;
                 self.resolve(marked, datapath).await;
-                self.hook_interfaces(datapath);
+                self.hook_interfaces(datapath).await;
             }
+            Due::Ipsec => self.follow_ipsec(datapath),
             Due::Renewal => {
                 self.renewal = Instant::now() + RENEW_INTERVAL;
                 datapath.renew_next_hops();
@@ -217,10 +233,10 @@ impl Underlay {
         }
     }
 
-    /// Does the periodic work. `sends_in_clear` says whether this host has a port or a static entry
-    /// in a network that isn't encrypted.
-    pub async fn on_tick(&mut self, sends_in_clear: bool, datapath: &Datapath) {
-        self.warn_of_ipsec(sends_in_clear);
+    /// Does the periodic work.
+    pub async fn on_tick(&mut self, datapath: &mut Datapath) {
+        // A policy that expires is not announced like the others.
+        self.follow_ipsec(datapath);
         self.warn_of_cleartext();
         for host in self.peers.read(|table| table.forwarding_without_agent()) {
             self.cluster.retain_host(host);
@@ -275,13 +291,14 @@ impl Underlay {
             .peers
             .read(|table| table.peers_at(vtep).any(Peer::is_on_lan));
         interfaces.extend(is_on_lan.then_some(PathKey::NEEDS_LEASE));
+        interfaces.extend(self.is_covered(vtep).then_some(PathKey::IPSEC));
         self.peers.publish_mtu(vtep);
         datapath.set_route(vtep, next_hop, &interfaces);
     }
 
     /// Lets tunnels arrive on the interfaces that lead to VTEPs.
-    fn hook_interfaces(&mut self, datapath: &mut Datapath) {
-        let hooked = datapath.hook_interfaces(self.next_hops.interfaces());
+    async fn hook_interfaces(&mut self, datapath: &mut Datapath) {
+        let hooked = self.hook_interfaces_and_device(datapath).await;
         let problem = hooked.err().map(|error| format!("{error:#}"));
         if let Some(problem) = problem.as_ref().filter(|_| problem != self.hook_problem) {
             tracing::error!("{problem}");

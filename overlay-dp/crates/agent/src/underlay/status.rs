@@ -16,13 +16,12 @@ use crate::ifnames::name_of;
 use crate::reachability::{NO_MAC, PeerStatus, Usage};
 
 impl Underlay {
-    /// The uplink, for `status`. See [`Underlay::on_tick`] for `sends_in_clear`.
-    pub fn uplink_status(&self, sends_in_clear: bool) -> UplinkStatus {
-        let problem = self.watch.problem.clone();
+    /// The uplink, for `status`.
+    pub fn uplink_status(&self) -> UplinkStatus {
         UplinkStatus {
             interface: self.uplink.name.clone(),
             driver: self.uplink.driver.name.clone(),
-            problem: problem.or_else(|| self.ipsec_problem(sends_in_clear)),
+            problem: self.watch.problem.clone(),
             has_ingress_filters: self.has_ingress_filters,
             bypassed_qdisc: None,
             address: self.uplink.addr,

@@ -27,8 +27,6 @@ const ETHERNET_MTU: u32 = 1500;
 pub struct UplinkWatch {
     /// What is currently wrong with it.
     pub problem: Option<String>,
-    /// Whether the log has said that frames pass by the host's IPsec.
-    pub has_warned_of_ipsec: bool,
     /// The networks of which the log has said that they cross the internet unencrypted.
     pub cleartext: HashSet<Vni>,
     /// Whether its interface was deleted, and its hook with it.
@@ -43,7 +41,6 @@ impl UplinkWatch {
     pub fn start(options: &Options, uplink: &Uplink) -> Result<UplinkWatch> {
         Ok(UplinkWatch {
             problem: None,
-            has_warned_of_ipsec: false,
             cleartext: HashSet::new(),
             lost: false,
             address_gone: None,
@@ -61,8 +58,12 @@ impl Underlay {
                 self.watch.lost |= *ifindex == self.uplink.ifindex;
                 *ifindex == self.uplink.ifindex
             }
-            HostEvent::LinkChanged { ifindex, name, .. } => {
+            HostEvent::LinkChanged {
+                ifindex, name, up, ..
+            } => {
                 *ifindex == self.uplink.ifindex
+                    // A restored device is idle, and IPsec may need it.
+                    || *up && self.data_port_ifname().as_ref() == Some(name)
                     || [&self.uplink.name, &self.uplink.holder].contains(&name)
                     // Any interface that comes up may end the problem.
                     || self.watch.problem.is_some()
@@ -232,6 +233,7 @@ impl Underlay {
             "the uplink's address has changed, and the VTEP with it"
         );
         (self.uplink.addr, self.uplink.public) = (addr, found.public);
+        self.reconcile_covered_vteps(datapath);
         self.next_hops.mark_all();
         self.announce_vtep();
         Ok(())

@@ -13,15 +13,13 @@ use overlay_core::tables::Origin;
 use overlay_host::Uplink;
 
 use super::Underlay;
-use super::ipsec::PAST_IPSEC;
 use crate::datapath::SharedTables;
 use crate::reachability::probes::FLOOR;
 use crate::report::Report;
 
 impl Underlay {
-    /// Reports what is known about the uplink and the paths to other hosts. See [`Underlay::on_tick`] for
-    /// `sends_in_clear`.
-    pub fn check(&self, sends_in_clear: bool, report: &mut Report) {
+    /// Reports what is known about the uplink and the paths to other hosts.
+    pub fn check(&self, report: &mut Report) {
         let (me, peers) = (self.cluster.me(), self.peers.statuses());
         let alive = peers.iter().filter(|peer| peer.is_alive());
         let alive: HashSet<IpAddr> = alive.map(|peer| peer.host.vtep).collect();
@@ -50,9 +48,6 @@ impl Underlay {
             report.add_host(Code::DataPathSilent, &host, problem);
         }
         self.check_path_mtus(report);
-        for vtep in self.past_ipsec(sends_in_clear) {
-            report.add(Code::IpsecBypassed, vtep, PAST_IPSEC);
-        }
         let encrypts_all = self.cluster.state(|state| state.encrypts_all());
         for network in self.cluster.networks() {
             if network.encryption().is_mixed() {
@@ -80,9 +75,10 @@ impl Underlay {
     /// Traffic only adapts to a narrow path if its sender accepts ICMP errors.
     fn check_path_mtus(&self, report: &mut Report) {
         let Uplink { name, mtu, .. } = &self.uplink;
-        // Paths through NAT have their own MTU.
+        // Paths through NAT have their own MTU, and IPsec narrows a path whatever the interface's is.
         let direct = self.vteps().into_iter().filter(|vtep| {
             vtep.path.is_none()
+                && !self.is_covered(vtep.address)
                 && vtep.data_path == DataPath::Answers
                 && vtep.interface.as_ref() == Some(name)
         });

@@ -190,9 +190,6 @@ codes! {
     EncryptionIncomplete "encryption-incomplete" Fault "underlay" Agent []
         "A switch to encryption was interrupted."
         "repeat its command";
-    IpsecBypassed "ipsec-bypassed" Fault "underlay" Agent []
-        "Tunnels bypass the host's IPsec policy."
-        "encrypt the networks";
     SmallMtu "small-mtu" Warning "underlay" Agent []
         "The path to a host has a smaller MTU than the uplink."
         "lower the interface's MTU";

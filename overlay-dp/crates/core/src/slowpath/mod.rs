@@ -48,6 +48,7 @@ use port::FromPort;
 pub use query::DnsClient;
 use snoop::Snooper;
 pub use snoop::{LEARNING, MdbEntry};
+pub use uplink::EchoReply;
 use uplink::FromUplink;
 pub use view::Bytes;
 
@@ -72,9 +73,9 @@ pub trait Output {
     /// A DNS query or TCP segment was dropped because the container has sent too many.
     fn query_refused(&mut self);
 
-    /// A reply has arrived to an echo request that was sent from the data port. Matters only to an
-    /// implementation that sends these.
-    fn echo(&mut self, _nonce: u64) {}
+    /// A reply to an echo request has come to the data port. Matters only to an implementation that
+    /// sends these.
+    fn echo(&mut self, _reply: EchoReply) {}
 
     /// A fragment to a service's VIP was dropped: only the first fragment of a packet contains the ports.
     fn fragment_to_service(&mut self) {}
@@ -226,7 +227,7 @@ impl SlowPath {
             }
             // The program has already checked the frame.
             Kind::FromUplink if reason == Reason::Echo => {
-                sink.out.echo(uplink::echo(frame)?.nonce);
+                sink.out.echo(uplink::echo(frame)?);
                 Ok(())
             }
             Kind::FromUplink | Kind::FromOpened => {

@@ -1,5 +1,6 @@
 //! Frames from other VTEPs.
 
+use core::net::IpAddr;
 use core::time::Duration;
 
 use overlay_common::counters::DropReason;
@@ -17,6 +18,7 @@ use super::floating::Holders;
 use super::snoop::Snooper;
 use super::view::{Bytes, View};
 use super::{Output, flood, reset};
+use crate::model::ip_addr;
 use crate::tables::{MapUpdate, Tables};
 
 /// The fields that are needed from the outer headers.
@@ -54,18 +56,26 @@ fn split(frame: &[u8]) -> Result<(Outer, &[u8]), DropReason> {
     }
 }
 
-/// Parses the reply to an echo request that was sent from the data port.
-pub(super) fn echo(frame: &[u8]) -> Result<echo::Answer, DropReason> {
-    let eth: &[u8; ETH_LEN] = frame.first_chunk().ok_or(DropReason::Truncated)?;
-    let outer_len = match punt::ethertype(eth) {
-        ETH_P_IP => OUTER_V4_LEN,
-        ETH_P_IPV6 => OUTER_V6_LEN,
-        _ => return Err(DropReason::NotPunted),
-    };
-    let payload = frame.get(outer_len - VXLAN_LEN..);
-    payload
-        .and_then(echo::answer)
-        .ok_or(DropReason::MalformedEcho)
+/// The answer to an echo request, which has come to the data port.
+#[derive(Clone, Copy, Debug)]
+pub struct EchoReply {
+    /// The VTEP that has sent it.
+    pub from: IpAddr,
+    /// Its contents.
+    pub answer: echo::Answer,
+    /// The length of its IP packet, in bytes.
+    pub size: u32,
+}
+
+/// Parses such an answer.
+pub(super) fn echo(frame: &[u8]) -> Result<EchoReply, DropReason> {
+    let (outer, message) = split(frame)?;
+    let payload = &frame[frame.len() - message.len() - VXLAN_LEN..];
+    Ok(EchoReply {
+        from: ip_addr(&outer.src),
+        answer: echo::answer(payload).ok_or(DropReason::MalformedEcho)?,
+        size: (frame.len() - ETH_LEN) as u32,
+    })
 }
 
 /// A frame that came in on the uplink.

@@ -93,8 +93,8 @@ impl Output for Out {
         self.refused += 1;
     }
 
-    fn echo(&mut self, nonce: u64) {
-        self.echoes.push(nonce);
+    fn echo(&mut self, reply: overlay_core::slowpath::EchoReply) {
+        self.echoes.push(reply.answer.nonce);
     }
 
     fn drop(&mut self, reason: DropReason) {

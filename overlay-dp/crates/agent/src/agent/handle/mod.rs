@@ -28,10 +28,11 @@ use overlay_cluster::Cluster;
 use overlay_core::model::HostId;
 use overlay_kubernetes::ApiServer;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use super::{Agent, Call, Exit};
 use crate::addresses::Addresses;
+use crate::datapath::Echoes;
 use crate::encryption::KeyBook;
 use crate::nat_traversal::RelayPort;
 use crate::options::Options;
@@ -55,8 +56,7 @@ pub struct AgentHandle {
     pub reachability: Arc<Reachability>,
     /// The LANs of all hosts.
     pub lans: Arc<ClusterLans>,
-    /// The nonce of the last echo that came back through the data path.
-    echoes: watch::Receiver<u64>,
+    echoes: Echoes,
     /// Kubernetes' API server, if this host is a node.
     pub kubernetes: Option<ApiServer>,
     attacher: Arc<Attacher>,
@@ -87,7 +87,7 @@ impl AgentHandle {
             addresses,
             lans: Arc::clone(parts.underlay.cluster_lans()),
             keys: Arc::clone(parts.encryption.keys()),
-            echoes: parts.datapath.slow().echoes(),
+            echoes: parts.datapath.slow().echoes().clone(),
             kubernetes: options.join_secret.as_ref().map(|it| it.server().clone()),
             reachability: Arc::clone(parts.underlay.reachability()),
             attacher: Arc::clone(parts.ports.attacher()),
@@ -115,9 +115,9 @@ impl AgentHandle {
                 response(Ok(()))
             }
             AgentRequest::Lans => response(Ok(self.lans.known())),
-            AgentRequest::Reach => {
-                response(probe_requester(&self.cluster, &self.reachability, from).await)
-            }
+            AgentRequest::Reach => response(
+                probe_requester(&self.cluster, &self.reachability, &self.echoes, from).await,
+            ),
             AgentRequest::ProbePaths(check) => response(Ok(self.probe_paths(check).await)),
             AgentRequest::DownNodes => response(self.own_down_nodes()),
             AgentRequest::HookChanged => {

@@ -58,7 +58,7 @@ impl AgentHandle {
     /// Sends `count` probes to a VTEP's data port, and returns how many are lost.
     pub async fn count_lost_probes(&self, vtep: IpAddr, count: usize) -> Result<usize> {
         let to = SocketAddr::new(vtep, self.cluster.me().data_port);
-        Ok(echo::count_lost(self.cluster.local_addr(), to, count).await?)
+        Ok(echo::count_lost(self.cluster.local_addr(), to, count, &self.echoes).await?)
     }
 
     /// Probes the paths from this host. Those that get no verdict in time are left out.
@@ -110,7 +110,7 @@ impl AgentHandle {
     async fn echo_returns(&self, host: &Host) -> Result<bool> {
         let vtep = [SocketAddr::new(host.vtep, host.data_port)];
         for _ in 0..ECHO_ROUNDS {
-            if echo::answers(self.cluster.local_addr(), &vtep).await? {
+            if echo::answers(self.cluster.local_addr(), &vtep, &self.echoes).await? {
                 return Ok(true);
             }
         }

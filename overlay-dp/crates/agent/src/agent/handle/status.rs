@@ -246,7 +246,7 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         host: me.id,
         host_name: me.name,
         manager: me.manager,
-        uplink: underlay.uplink_status(parts.sends_in_clear()),
+        uplink: underlay.uplink_status(),
         datapath: datapath.as_str().unwrap_or_default().to_owned(),
         metrics: agent.metrics,
         hooks: Vec::new(),

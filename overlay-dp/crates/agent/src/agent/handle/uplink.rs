@@ -56,7 +56,13 @@ impl UplinkControl for AgentHandle {
     }
 
     async fn self_test(&self) -> TestResult {
-        self_test::test_uplink(&self.cluster, self.echoes.clone()).await
+        match self
+            .call(|agent| agent.parts.underlay.covered_vteps())
+            .await
+        {
+            Ok(covered) => self_test::test_uplink(&self.cluster, &self.echoes, &covered).await,
+            Err(_) => TestResult::Inconclusive,
+        }
     }
 
     fn has_peers(&self) -> bool {

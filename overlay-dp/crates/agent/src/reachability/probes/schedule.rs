@@ -286,6 +286,13 @@ impl ProbeSchedule {
         self.compare(from, before, after, now);
     }
 
+    /// The same for an answer that may be to another component's request.
+    pub fn shared_answer(&mut self, from: IpAddr, answer: echo::Answer, size: u32, now: Duration) {
+        let unknown = self.counters.unknown;
+        self.answer(from, answer, size, now);
+        self.counters.unknown = unknown;
+    }
+
     /// Notes what has changed about a VTEP. What makes one path narrower seldom concerns that one
     /// alone, so the others don't wait for their turn.
     fn compare(&mut self, vtep: IpAddr, before: Summary, after: Summary, now: Duration) {

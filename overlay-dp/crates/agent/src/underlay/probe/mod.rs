@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use overlay_common::echo;
 use overlay_core::model::HostId;
+use overlay_core::slowpath::EchoReply;
 use overlay_host::set_udp_checksums;
 use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
 pub use by_path::PathProbes;
@@ -36,18 +37,18 @@ pub struct Prober {
 
 impl Prober {
     /// Starts with a socket from [`overlay_host::echo_socket`]. `port` is the UDP port of VXLAN,
-    /// which is the same at every VTEP.
+    /// which is the same at every VTEP. `others` bring the answers that don't come to the socket.
     ///
     /// # Errors
     /// Returns an error if tokio can't use the socket.
     pub fn start(
         peers: Arc<Reachability>,
         socket: std::net::UdpSocket,
-        paths: PathProbes,
+        others: (PathProbes, broadcast::Receiver<EchoReply>),
         port: u16,
     ) -> io::Result<Prober> {
         let (socket, sockets) = watch::channel(Arc::new(UdpSocket::from_std(socket)?));
-        let task = tokio::spawn(run(peers, sockets, paths, port)).abort_handle();
+        let task = tokio::spawn(run(peers, sockets, others, port)).abort_handle();
         Ok(Prober { socket, task })
     }
 
@@ -71,7 +72,7 @@ impl Drop for Prober {
 async fn run(
     peers: Arc<Reachability>,
     mut sockets: watch::Receiver<Arc<UdpSocket>>,
-    mut paths: PathProbes,
+    (mut paths, mut echoes): (PathProbes, broadcast::Receiver<EchoReply>),
     port: u16,
 ) {
     let mut probes = Vec::with_capacity(BATCH);
@@ -83,6 +84,9 @@ async fn run(
         // although the answers arrived in time.
         take_answers(&peers, &socket, port, &mut input);
         paths.take_all(&peers);
+        for _ in 0..echoes.len().min(BATCH) {
+            on_echo(&peers, echoes.try_recv().ok());
+        }
         peers.drive_probes(|schedule, now| {
             probes.extend(std::iter::from_fn(|| {
                 schedule.poll(now, &mut rand::random::<u64>)
@@ -98,6 +102,10 @@ async fn run(
         tokio::select! {
             () = receive(&peers, &socket, port, &mut input) => {}
             () = paths.receive(&peers) => {}
+            reply = echoes.recv() => match reply {
+                Err(broadcast::error::RecvError::Closed) => return,
+                reply => on_echo(&peers, reply.ok()),
+            },
             () = peers.wait_for_probes() => {}
             changed = sockets.changed() => if changed.is_err() {
                 return;
@@ -158,6 +166,13 @@ fn take_answers(peers: &Reachability, socket: &UdpSocket, port: u16, input: &mut
         }
     }
     true
+}
+
+/// Handles an answer that has come to the data port, as those of VTEPs under IPsec do.
+fn on_echo(peers: &Reachability, reply: Option<EchoReply>) {
+    if let Some(EchoReply { from, answer, size }) = reply {
+        peers.drive_probes(|schedule, now| schedule.shared_answer(from, answer, size, now));
+    }
 }
 
 fn on_datagram(peers: &Reachability, port: u16, from: SocketAddr, payload: &[u8]) {

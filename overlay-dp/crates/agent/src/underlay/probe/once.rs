@@ -7,13 +7,15 @@ use std::time::Duration;
 use overlay_common::echo;
 use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::wire::{ETH_LEN, VXLAN_LEN, ip16};
+use overlay_core::slowpath::EchoReply;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
 use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::broadcast::Receiver;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::datapath::Echoes;
 use crate::reachability::probes::{FLOOR, headers};
 
 /// How often a request is sent.
@@ -25,22 +27,18 @@ const WAIT: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// Returns an error if the kernel provides no socket.
-pub async fn answers(own: IpAddr, vteps: &[SocketAddr]) -> io::Result<bool> {
+pub async fn answers(own: IpAddr, vteps: &[SocketAddr], echoes: &Echoes) -> io::Result<bool> {
     let socket = UdpSocket::from_std(overlay_host::echo_socket(own)?)?;
     let nonce = rand::random();
     let request = request(own, nonce);
-    let mut input = [0; FLOOR as usize];
+    let mut echoes = echoes.subscribe();
     for _ in 0..TRIES {
         for vtep in vteps {
             sent(*vtep, socket.send_to(&request, vtep).await);
         }
         let answer = async {
-            loop {
-                let (len, _) = socket.recv_from(&mut input).await?;
-                if echo::answer(&input[..len]).is_some_and(|answer| answer.nonce == nonce) {
-                    return io::Result::Ok(());
-                }
-            }
+            while next_nonce(&socket, &mut echoes).await? != Some(nonce) {}
+            io::Result::Ok(())
         };
         if let Ok(answered) = timeout(WAIT, answer).await {
             return answered.map(|()| true);
@@ -53,17 +51,23 @@ pub async fn answers(own: IpAddr, vteps: &[SocketAddr]) -> io::Result<bool> {
 ///
 /// # Errors
 /// Returns an error if the kernel provides no socket.
-pub async fn count_lost(own: IpAddr, vtep: SocketAddr, count: usize) -> io::Result<usize> {
+pub async fn count_lost(
+    own: IpAddr,
+    vtep: SocketAddr,
+    count: usize,
+    echoes: &Echoes,
+) -> io::Result<usize> {
+    let mut echoes = echoes.subscribe();
     let socket = UdpSocket::from_std(overlay_host::echo_socket(own)?)?;
     let mut open = Vec::from_iter(std::iter::repeat_with(rand::random::<u64>).take(count));
     for nonce in &open {
         sent(vtep, socket.send_to(&request(own, *nonce), vtep).await);
     }
-    let (mut input, deadline) = ([0; FLOOR as usize], Instant::now() + TRIES * WAIT);
+    let deadline = Instant::now() + TRIES * WAIT;
     while !open.is_empty()
-        && let Ok(received) = timeout_at(deadline, socket.recv_from(&mut input)).await
+        && let Ok(received) = timeout_at(deadline, next_nonce(&socket, &mut echoes)).await
     {
-        let answered = echo::answer(&input[..received?.0]).map(|answer| answer.nonce);
+        let answered = received?;
         open.retain(|nonce| Some(*nonce) != answered);
     }
     Ok(open.len())
@@ -78,7 +82,7 @@ pub async fn count_lost(own: IpAddr, vtep: SocketAddr, count: usize) -> io::Resu
 pub async fn answers_to_data_port(
     own: SocketAddr,
     vteps: &[SocketAddr],
-    mut echoes: watch::Receiver<u64>,
+    echoes: &Echoes,
 ) -> io::Result<bool> {
     let family = match own {
         SocketAddr::V4(_) => AddressFamily::INET,
@@ -88,7 +92,7 @@ pub async fn answers_to_data_port(
     // receives none.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::RAW, flags, Some(ipproto::RAW))?;
-    let nonce = rand::random();
+    let (nonce, mut echoes) = (rand::random(), echoes.subscribe());
     for _ in 0..TRIES {
         for vtep in vteps {
             let to = SocketAddr::new(vtep.ip(), 0);
@@ -96,12 +100,32 @@ pub async fn answers_to_data_port(
             let done = sendto(&socket, &packet, SendFlags::empty(), &to);
             sent(*vtep, done.map_err(io::Error::from));
         }
-        let answer = timeout(WAIT, echoes.wait_for(|answered| *answered == nonce));
-        if answer.await.is_ok_and(|answer| answer.is_ok()) {
+        let answer = async {
+            while !echoes
+                .recv()
+                .await
+                .is_ok_and(|reply| reply.answer.nonce == nonce)
+            {}
+        };
+        if timeout(WAIT, answer).await.is_ok() {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Waits for a packet, and returns its nonce if it is an answer. A VTEP under IPsec answers to the
+/// data port.
+async fn next_nonce(
+    socket: &UdpSocket,
+    echoes: &mut Receiver<EchoReply>,
+) -> io::Result<Option<u64>> {
+    let mut input = [0; echo::PAYLOAD_LEN];
+    let answer = tokio::select! {
+        received = socket.recv(&mut input) => echo::answer(&input[..received?]),
+        reply = echoes.recv() => reply.ok().map(|reply| reply.answer),
+    };
+    Ok(answer.map(|answer| answer.nonce))
 }
 
 /// Logs a request that can't be sent. It simply isn't answered.
