@@ -93,24 +93,30 @@ pub fn clients(switch: &Switch) -> Vec<Origin> {
     all
 }
 
-pub fn switch(to: Publisher) -> Switch {
+pub fn switch(to: Publisher, has_proxy: bool) -> Switch {
     let entrances = (0..2).flat_map(|link| {
         LINKS[link].1.map(|address| Entrance {
             input: interface(link),
             address: subnet(address).ip(),
         })
     });
-    let bridges = Vec::from_iter([2, 4].into_iter().flat_map(|link| {
+    let mut bridges = Vec::from_iter([2, 4].into_iter().flat_map(|link| {
         LINKS[link].1.map(|address| Bridge {
             interface: interface(link),
             address: subnet(address),
         })
     }));
+    let excluded = bridges.iter().map(|bridge| bridge.address).collect();
+    // The proxy only serves IPv6 clients if the sandbox has no IPv6.
+    bridges.retain(|bridge| {
+        !has_proxy || bridge.interface != interface(2) || bridge.address.is_ipv4()
+    });
     Switch {
         to,
+        has_proxy,
         outside: Outside {
             entrances: entrances.collect(),
-            excluded: bridges.iter().map(|bridge| bridge.address).collect(),
+            excluded,
         },
         bridges,
         bridge: interface(2),
@@ -222,7 +228,7 @@ fn agents_table() -> String {
             }}\n"
         );
     }
-    table + "add rule ip overlay-dp_test leave ip saddr 127.0.0.0/8 masquerade"
+    table + "add rule ip overlay-dp_test leave ip saddr 127.0.0.0/8 oifname != lo masquerade"
 }
 
 fn interface(link: usize) -> Interface {

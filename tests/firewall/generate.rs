@@ -23,19 +23,42 @@ const MATCHES: [&str; 10] = [
 /// The number of chains in each table that have rules, and that rules jump to. An empty one follows.
 const CHAINS: usize = 3;
 
-/// Docker's translations for clients on the host.
-const DOCKERS_LOCAL_NAT: &str = "-A OUTPUT -m addrtype --dst-type LOCAL -j DOCKER-INGRESS
--A POSTROUTING -o docker_gwbridge -m addrtype --src-type LOCAL -j MASQUERADE
--A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
+/// Docker's translation for the host's programs, unless its proxy serves them.
+const MASQUERADE_HOST: &str =
+    "-A POSTROUTING -o docker_gwbridge -m addrtype --src-type LOCAL -j MASQUERADE";
+const MASQUERADE_CONTAINERS: &str = "-A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
 -A POSTROUTING -s 172.18.0.0/16 ! -o docker_gwbridge -j MASQUERADE";
+/// How Docker 29.8 filters its bridges.
+const BRIDGE_FILTERS: &str = "-N DOCKER
+-N DOCKER-FORWARD
+-A FORWARD -j DOCKER-FORWARD
+-A DOCKER ! -i docker_gwbridge -o docker_gwbridge -j DROP
+-A DOCKER-FORWARD -o docker_gwbridge -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A DOCKER-FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A DOCKER-FORWARD -o docker_gwbridge -j DOCKER
+-A DOCKER-FORWARD -i docker0 -j ACCEPT
+-A DOCKER-FORWARD -i docker_gwbridge -o docker_gwbridge -j DROP
+-A DOCKER-FORWARD -i docker_gwbridge ! -o docker_gwbridge -j ACCEPT";
+
+/// The kinds of Docker's ingress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ingress {
+    /// The chain DOCKER-INGRESS.
+    Chain,
+    /// The port mappings of Docker 29.8, with `userland-proxy: false`.
+    Mappings,
+    /// The same with `docker-proxy`.
+    Proxy,
+}
 
 /// A shell script that loads a firewall. The seeds take turns with nft, iptables-nft,
 /// iptables-legacy, and all three.
-pub fn firewall(seed: u64) -> String {
+pub fn firewall(seed: u64, ingress: Ingress) -> String {
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
         family: Family::Ipv4,
         first_chain: 0,
+        ingress,
     };
     let uses = |kind| seed % 4 == kind || seed % 4 == 3;
     let dockers = if seed % 4 == 2 { "legacy" } else { "nft" };
@@ -76,6 +99,7 @@ struct Generator {
     family: Family,
     /// The first chain that the current one may jump to without a loop.
     first_chain: usize,
+    ingress: Ingress,
 }
 
 impl Generator {
@@ -115,7 +139,10 @@ impl Generator {
                 );
             }
             if has_docker {
-                lines.extend(dockers_rules(table));
+                lines.extend(match self.ingress {
+                    Ingress::Chain => ingress_chain(table),
+                    ingress => mappings(table, ingress == Ingress::Proxy),
+                });
             }
             if has_rules && (table == "filter" || self.rng.random_bool(0.5)) {
                 lines.extend((0..=CHAINS).map(|number| format!("-N c{number}")));
@@ -248,7 +275,38 @@ impl Generator {
     }
 }
 
-fn dockers_rules(table: &str) -> Vec<String> {
+fn mappings(table: &str, has_proxy: bool) -> Vec<String> {
+    let jump = "-m addrtype --dst-type LOCAL -j DOCKER";
+    let (clients, own) = if has_proxy {
+        (
+            "! -i docker_gwbridge",
+            format!("-A OUTPUT ! -d 127.0.0.0/8 {jump}"),
+        )
+    } else {
+        ("", format!("-A OUTPUT {jump}\n{MASQUERADE_HOST}"))
+    };
+    let mut lines = vec![match table {
+        "nat" => format!("-N DOCKER\n-A PREROUTING {jump}\n{own}\n{MASQUERADE_CONTAINERS}"),
+        "filter" => BRIDGE_FILTERS.to_owned(),
+        _ => return Vec::new(),
+    }];
+    lines.extend(single_ports().map(|ports| {
+        let port = format!("-p {} --dport {}", ports.protocol(), ports.first);
+        if table == "nat" {
+            format!(
+                "-A DOCKER {clients} {port} -j DNAT --to {SANDBOX}:{}",
+                ports.first
+            )
+        } else {
+            format!(
+                "-I DOCKER -d {SANDBOX} ! -i docker_gwbridge -o docker_gwbridge {port} -j ACCEPT"
+            )
+        }
+    }));
+    lines
+}
+
+fn ingress_chain(table: &str) -> Vec<String> {
     let jump = match table {
         "nat" => "PREROUTING -m addrtype --dst-type LOCAL",
         "filter" => "FORWARD",
@@ -256,7 +314,8 @@ fn dockers_rules(table: &str) -> Vec<String> {
     };
     let mut lines = vec![format!("-N DOCKER-INGRESS\n-A {jump} -j DOCKER-INGRESS")];
     if table == "nat" {
-        lines.push(DOCKERS_LOCAL_NAT.to_owned());
+        let own = "-A OUTPUT -m addrtype --dst-type LOCAL -j DOCKER-INGRESS";
+        lines.extend([own, MASQUERADE_HOST, MASQUERADE_CONTAINERS].map(String::from));
     }
     for ports in single_ports() {
         let (rule, port) = (

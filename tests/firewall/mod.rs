@@ -25,10 +25,12 @@ use overlay_netfilter::firewall::{
     Change, Endpoint, Firewall, Nat, OriginKind, Publisher, Route, Stage, Switch,
 };
 
+use generate::Ingress;
 use probes::{Attempt, Probe, egress, probe};
 use wire::Wire;
 
 const SEEDS: u64 = 32;
+const MAPPING_SEEDS: u64 = 16;
 
 /// What has been compared.
 #[derive(Debug, Default)]
@@ -47,35 +49,54 @@ struct Tally {
 
 #[test]
 fn predictions_agree_with_the_kernel() -> Result<()> {
+    check_seeds(SEEDS, |_| Ingress::Chain)
+}
+
+#[test]
+fn predictions_for_port_mappings_agree_with_the_kernel() -> Result<()> {
+    check_seeds(MAPPING_SEEDS, |seed| match seed % 5 {
+        4 => Ingress::Mappings,
+        _ => Ingress::Proxy,
+    })
+}
+
+fn check_seeds(default_count: u64, ingress_of: fn(u64) -> Ingress) -> Result<()> {
     let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse());
     let (first, count) = (
         number("OVERLAY_DP_FIRST_SEED", 0)?,
-        number("OVERLAY_DP_SEEDS", SEEDS)?,
+        number("OVERLAY_DP_SEEDS", default_count)?,
     );
     let mut tally = Tally::default();
     for seed in first..first + count {
+        let ingress = ingress_of(seed);
         let (host, wire, rules) = (
             TempNs::new("host")?,
             TempNs::new("wire")?,
-            generate::firewall(seed),
+            generate::firewall(seed, ingress),
         );
         let to = if seed % 3 == 2 {
             Publisher::Docker
         } else {
             Publisher::Agent
         };
-        let checked = host.within(|| check(&wire, &rules, &bed::switch(to), &mut tally));
+        let switch = bed::switch(to, ingress == Ingress::Proxy);
+        let checked = host.within(|| check(&wire, &rules, (&switch, ingress), &mut tally));
         checked.with_context(|| format!("{rules}\nseed {seed}"))?;
     }
     println!("{count} rule sets: {tally:?}");
     ensure!(
-        count < SEEDS || tally.is_meaningful(),
+        count < default_count || tally.is_meaningful(),
         "too few certain or exact predictions: {tally:?}"
     );
     Ok(())
 }
 
-fn check(wire: &Ns, rules: &str, switch: &Switch, tally: &mut Tally) -> Result<()> {
+fn check(
+    wire: &Ns,
+    rules: &str,
+    (switch, ingress): (&Switch, Ingress),
+    tally: &mut Tally,
+) -> Result<()> {
     bed::set_up(wire)?;
     let wire = &mut Wire::open(wire)?;
     wait_until("the links are up", Duration::from_secs(60), || {
@@ -84,13 +105,13 @@ fn check(wire: &Ns, rules: &str, switch: &Switch, tally: &mut Tally) -> Result<(
     })?;
     bed::shell(rules)?;
     // As before a migration, the agent has no rules in iptables yet.
-    let changes = compare(switch)?;
+    let changes = compare(switch, ingress)?;
     bed::accept_routers()?;
 
     let (probes, mut firewall) = (probe(wire, switch)?, Firewall::read(bed::run)?);
     for attempt in probes
         .iter()
-        .flat_map(|probe| &probe.paths)
+        .flat_map(|probe| probe.paths.iter().flatten())
         .chain(&egress(wire, switch)?)
     {
         check_prediction(&mut firewall, attempt, tally)?;
@@ -148,8 +169,12 @@ fn check(wire: &Ns, rules: &str, switch: &Switch, tally: &mut Tally) -> Result<(
     Ok(())
 }
 
-fn compare(switch: &Switch) -> Result<Vec<Change>> {
+fn compare(switch: &Switch, ingress: Ingress) -> Result<Vec<Change>> {
     let mut firewall = Firewall::read(bed::run)?;
+    // The proxy's mappings must be found without Docker's version.
+    let are_expected = ingress == Ingress::Mappings;
+    let has_proxy = firewall.find_mappings(&switch.bridge.name, &bed::PORTS, are_expected)?;
+    ensure!(has_proxy == switch.has_proxy, "the proxy is misjudged");
     firewall.assume_published(&switch.bridge.name, "ovr-+")?;
     Ok(firewall
         .compare(
@@ -163,7 +188,7 @@ fn compare(switch: &Switch) -> Result<Vec<Change>> {
 /// A certain prediction is never wrong, however much of the connection is known.
 fn check_prediction(firewall: &mut Firewall, attempt: &Attempt, tally: &mut Tally) -> Result<()> {
     let mut connection = attempt.connection.clone();
-    let is_from_host = matches!(connection.route, Route::Output(_));
+    let is_from_host = matches!(connection.route, Route::Output(_) | Route::Loop);
     if tally.packets.is_multiple_of(8) && !is_from_host && connection.nat != Nat::Masquerade {
         (connection.client, connection.input) = (Endpoint::any(connection.family()), None);
     }

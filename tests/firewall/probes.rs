@@ -15,7 +15,8 @@ pub struct Probe {
     pub port: Ports,
     pub family: Family,
     pub kind: OriginKind,
-    pub paths: [Attempt; 2],
+    /// Each path has one connection, or two if it leads through `docker-proxy`.
+    pub paths: [Vec<Attempt>; 2],
 }
 
 #[derive(Debug)]
@@ -33,13 +34,26 @@ pub fn probe(wire: &mut Wire, switch: &Switch) -> Result<Vec<Probe>> {
         for client in bed::clients(switch) {
             let [present, future] = publishers.map(|by| {
                 let all = switch.connection(by, &client, port).context("no task")?;
-                Attempt::new(
+                let direct = Attempt::new(
                     wire,
                     Connection {
                         server: single(&all.server),
                         ..all
                     },
-                )
+                )?;
+                if by == Publisher::Docker
+                    && let Some([inbound, onward]) = switch.proxy(&client, port)
+                    && (direct.loss == Some(Stage::First)
+                        || direct.connection.route == Route::Local)
+                {
+                    let inbound = Attempt::new(wire, inbound)?;
+                    if inbound.loss != Some(Stage::First)
+                        || inbound.connection.family() == Family::Ipv6
+                    {
+                        return Ok(vec![inbound, Attempt::new(wire, onward)?]);
+                    }
+                }
+                anyhow::Ok(vec![direct])
             });
             probes.push(Probe {
                 port,
@@ -101,9 +115,10 @@ impl Probe {
     /// For both paths, whether datagrams arrive, and whether the whole connection works.
     pub fn reach(&self) -> [(bool, bool); 2] {
         self.paths.each_ref().map(|path| {
+            let loss = path.iter().filter_map(|attempt| attempt.loss).min();
             (
-                !self.port.is_tcp && path.loss != Some(Stage::First),
-                path.loss.is_none(),
+                !self.port.is_tcp && loss != Some(Stage::First),
+                loss.is_none(),
             )
         })
     }
@@ -112,16 +127,20 @@ impl Probe {
     pub fn bypasses(&self, other: &Probe) -> bool {
         (self.family, other.family, self.port) == (Family::Ipv6, Family::Ipv4, other.port)
             && self.kind == other.kind
-            && self.paths[0].connection.input == other.paths[0].connection.input
+            && self.paths[0][0].connection.input == other.paths[0][0].connection.input
+            && !self.is_served(0)
             && self.reach()[1] > other.reach()[0]
     }
 
-    /// If the verdict changes, whether the port opens. Over IPv6, only our ingress serves anybody.
+    /// If the verdict changes, whether the port opens. Nobody loses a port that wasn't served.
     pub fn opens(&self) -> Option<bool> {
         let [present, future] = self.reach();
-        let served = &self.paths[usize::from(future > present)].connection;
-        let is_compared =
-            served.route != Route::Local && self.paths[1].connection.route != Route::Local;
+        let is_compared = self.is_served(usize::from(future > present)) && self.is_served(1);
         (present != future && is_compared).then_some(future > present)
+    }
+
+    /// Whether a path leads to a server. Without the proxy, Docker's ingress has no IPv6.
+    fn is_served(&self, path: usize) -> bool {
+        self.paths[path][0].connection.nat != Nat::None
     }
 }

@@ -69,12 +69,13 @@ impl Wire {
         let (client, server) = (address(&connection.client), address(&connection.server));
         let addressed = match connection.nat {
             Nat::Published { address, port, .. } => address.zip(port).context("no port")?.into(),
-            Nat::None | Nat::Masquerade | Nat::ByRules => server,
+            Nat::None | Nat::Masquerade | Nat::ByRules | Nat::Proxied => server,
         };
         let input = connection.input.as_ref().map(|input| &*input.name);
         let (input, output) = match &connection.route {
             Route::Forward(output) => (input, output.as_ref().map(|output| &*output.name)),
             Route::Local => (input, None),
+            Route::Loop => (None, None),
             Route::Output(output) => (None, Some(&*output.name)),
         };
         let mut seen_client = client;

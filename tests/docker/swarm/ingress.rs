@@ -38,6 +38,7 @@ fn published_ports_show_the_client() {
         each_task_keeps_its_target(bed)?;
         a_redeployed_service_has_its_new_vip(bed)?;
         old_tasks_keep_their_network(bed)?;
+        the_switch_back_opens_nothing_through_the_proxy(bed)?;
         the_switch_back_keeps_connections(bed)?;
         nothing_is_left(bed)
     });
@@ -469,6 +470,29 @@ fn a_redeployed_service_has_its_new_vip(bed: &Bed) -> Result<()> {
         })?;
         bed.lab.verify_clean(EVENTUALLY)?;
         bed.docker(1).docker("service rm again")?;
+    }
+    Ok(())
+}
+
+fn the_switch_back_opens_nothing_through_the_proxy(bed: &Bed) -> Result<()> {
+    let (host, port) = (bed.lab.host(1), format!("-p tcp --dport {PORT}"));
+    let rules = [
+        // Docker 29.8 publishes a port like this, and leaves the tasks' connections to its proxy.
+        format!("DOCKER -t nat ! -i docker_gwbridge {port} -j DNAT --to 172.18.0.2:{PORT}"),
+        format!("DOCKER-USER -i docker_gwbridge -m conntrack --ctorigdstport {PORT} -j DROP"),
+    ];
+    for rule in &rules {
+        host.ns.run(&format!("iptables -I {rule}"))?;
+    }
+    host.overlay_fails(
+        "network update net --ingress docker",
+        &[
+            "behind our ingress, but not behind Docker's",
+            "-I INPUT -i docker_gwbridge",
+        ],
+    )?;
+    for rule in &rules {
+        host.ns.run(&format!("iptables -D {rule}"))?;
     }
     Ok(())
 }

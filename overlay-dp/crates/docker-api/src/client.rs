@@ -121,11 +121,12 @@ impl Client {
         )
     }
 
-    /// The daemon's release, such as 28. `None` for a build without a number.
-    pub async fn major_release(&self) -> Result<Option<u32>> {
+    /// The daemon's release, such as `(28, 5)`. `None` for a build without a number.
+    pub async fn release(&self) -> Result<Option<(u32, u32)>> {
         let response: Value = self.get("/version").await?.unwrap_or_default();
-        let release = response["Version"].as_str();
-        Ok(release.and_then(|text| text.split('.').next()?.parse().ok()))
+        let text = response["Version"].as_str().unwrap_or_default();
+        let mut numbers = text.split('.').map_while(|part| part.parse().ok());
+        Ok(numbers.next().zip(numbers.next()))
     }
 
     /// Removes an object, even a running container. Succeeds if it doesn't exist.

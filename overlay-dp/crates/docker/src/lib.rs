@@ -355,9 +355,11 @@ impl Plugin {
             .addresses
             .get("ingress-sbox")
             .and_then(|all| all.iter().copied().find(IpAddr::is_ipv4));
+        let has_mappings = self.0.client.release().await? >= Some((29, 8));
         Ok(address.map(|address| Sandbox {
             bridge: found.ifname,
             address,
+            has_mappings,
         }))
     }
 

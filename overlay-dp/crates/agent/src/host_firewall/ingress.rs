@@ -30,6 +30,8 @@ pub struct Sandbox {
     pub bridge: String,
     /// Its address there.
     pub address: IpAddr,
+    /// Whether Docker's version publishes Swarm's ports as port mappings.
+    pub has_mappings: bool,
 }
 
 /// Compares both paths of all these ports. `networks` are the cluster's, which may have a check's network.
@@ -44,6 +46,8 @@ pub async fn compare(
 ) -> Result<IngressReport> {
     let deadline = Instant::now() + timeout;
     with_firewall(move |firewall| {
+        let all = Vec::from_iter(checks.iter().flat_map(ports));
+        let has_proxy = firewall.find_mappings(&sandbox.bridge, &all, sandbox.has_mappings)?;
         firewall.assume_published(&sandbox.bridge, &format!("{ROUTER_PREFIX}+"))?;
         let (outside, mut report) = (outside(Some(&sandbox.bridge))?, IngressReport::default());
         let mut bridges = bridges(&outside)?;
@@ -52,7 +56,8 @@ pub async fn compare(
             let network = networks
                 .iter()
                 .find(|network| network.subnet == check.subnet);
-            let switch = switch(&sandbox, outside.clone(), bridges.clone(), check, network);
+            let mut switch = switch(&sandbox, outside.clone(), bridges.clone(), check, network);
+            switch.has_proxy = has_proxy;
             let comparison = firewall.compare(&switch, &ports(check), deadline)?;
             for change in &comparison.changes {
                 let findings = if change.opens {
@@ -60,12 +65,13 @@ pub async fn compare(
                 } else {
                     &mut report.closed
                 };
-                findings.push(describe_change(change, check.to));
+                findings.push(describe_change(change, &switch));
             }
             report
                 .warnings
                 .extend(comparison.doubts.iter().map(describe_doubt));
             if check.to == Ingress::Docker
+                && !has_proxy
                 && switch.tasks.iter().any(|tasks| tasks.addresses.is_ipv6())
                 && outside
                     .entrances
@@ -139,6 +145,7 @@ fn switch(
         bridges,
         bridge: planned(sandbox.bridge.clone()),
         sandbox: sandbox.address,
+        has_proxy: false,
         router: planned(network.map_or(format!("{ROUTER_PREFIX}0"), |network| {
             router_ifname(network.vni)
         })),
@@ -156,8 +163,10 @@ fn ports(check: &IngressCheck) -> Vec<Ports> {
     ports.collect()
 }
 
-fn describe_change(change: &Change, to: Ingress) -> String {
-    let (port, input) = (name_of(change.port), &change.origin.input.name);
+fn describe_change(change: &Change, switch: &Switch) -> String {
+    let (mut port, input) = (name_of(change.port), &change.origin.input.name);
+    let is_proxied = switch.proxies(change.family);
+    port.extend((is_proxied && change.family == Family::Ipv6).then_some(" over IPv6"));
     let name = match change.origin.kind {
         OriginKind::Outside => port,
         OriginKind::OtherAddress => format!("{port} (at an address that {input} doesn't have now)"),
@@ -176,7 +185,7 @@ fn describe_change(change: &Change, to: Ingress) -> String {
         "'-m conntrack --ctorigdstport {} --ctdir ORIGINAL'",
         change.port.first
     );
-    if change.family == Family::Ipv6 {
+    if change.family == Family::Ipv6 && !is_proxied {
         let otherwise = if change.culprit.hook == Hook::Input {
             "if that is intended, accept the port in that chain; "
         } else {
@@ -191,10 +200,10 @@ fn describe_change(change: &Change, to: Ingress) -> String {
         );
     }
     let Some(remedy) = remedy else {
-        let chain = if change.origin.kind == OriginKind::Host {
-            "an output chain"
-        } else {
-            "a forward chain"
+        let chain = match change.origin.kind {
+            OriginKind::Host => "an output chain",
+            _ if is_proxied => "mangle PREROUTING, which also sees docker-proxy's clients",
+            _ => "a forward chain",
         };
         return format!(
             "{culprit} may keep other clients from {name} behind Docker's ingress than behind \
@@ -202,7 +211,7 @@ fn describe_change(change: &Change, to: Ingress) -> String {
              ports and containers' addresses by {by_port}"
         );
     };
-    let [closed, open] = if change.opens == (to == Ingress::Overlay) {
+    let [closed, open] = if change.opens == (switch.to == Publisher::Agent) {
         ["Docker's", "our"]
     } else {
         ["our", "Docker's"]

@@ -206,11 +206,12 @@ impl Survey {
         self.walks.iter().map(at).collect()
     }
 
-    /// If a case makes a port public over IPv6, a case of IPv4 in which it isn't. Nobody has needed rules
+    /// If a case is the first to make a port public over IPv6, a case of IPv4 in which it isn't. Nobody has needed rules
     /// for IPv6 so far, so their absence doesn't mean that the port should be open.
     fn bypassed_case(&mut self, all: &[Verdicts], index: usize) -> Option<usize> {
         let origin = self.cases[index].origin.clone();
         if origin.family() == Family::Ipv4
+            || self.cases[index].proxy.is_some()
             || origin.is_local()
             || !self.is_public(index, all[index].future)
         {

@@ -65,10 +65,12 @@ pub enum Route {
     Forward(Option<Interface>),
     /// From one of its own programs through an interface, perhaps by way of a published port.
     Output(Interface),
+    /// From one of its own programs to another.
+    Loop,
 }
 
 /// How the host translates a connection. Other programs' NAT chains are only evaluated for
-/// the last two, because Kubernetes may have tens of thousands.
+/// the last three, because Kubernetes may have tens of thousands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nat {
     /// Not at all.
@@ -77,7 +79,8 @@ pub enum Nat {
     Masquerade,
     /// As other programs' postrouting chains say.
     ByRules,
-
+    /// Not at all, because `docker-proxy` is one of its ends. A rule that translates its destination counts as a drop.
+    Proxied,
     /// It leads a port of its own to the server.
     Published {
         /// The host's address that the client connects to, if that is known.
@@ -149,7 +152,7 @@ impl Connection {
     pub fn publisher(&self) -> Option<Publisher> {
         match self.nat {
             Nat::Published { by, .. } => Some(by),
-            Nat::None | Nat::Masquerade | Nat::ByRules => None,
+            Nat::None | Nat::Masquerade | Nat::ByRules | Nat::Proxied => None,
         }
     }
 }

@@ -37,9 +37,9 @@ impl Place {
                 .filter(|base| {
                     base.hook == Hook::Output && !base.is_nat && base.priority > DNAT_PRIORITY
                 });
-            let bases = used
-                .into_iter()
-                .chain([firewall.built_in(family, FILTER, Hook::Output)]);
+            let built_in =
+                [Hook::Output, Hook::Input].map(|at| firewall.built_in(family, FILTER, at));
+            let bases = used.into_iter().chain(built_in);
             return Ok(bases.map(|base| top(&base, &base.name.chain)).collect());
         }
         if let Some((Barrier { base, .. }, cause)) =
@@ -65,6 +65,9 @@ impl Place {
             &firewall.built_in(family, "mangle", Hook::Forward),
             FORWARD,
         ));
+        // The clients of `docker-proxy` pass no forward chain.
+        let input = firewall.built_in(family, FILTER, Hook::Input);
+        places.push(top(&input, &input.name.chain));
         Ok(places)
     }
 

@@ -43,11 +43,8 @@ impl PortRule<'_> {
         // Raw chains see replies before conntrack does.
         let is_untracked =
             hook == Hook::Prerouting && base.priority <= CONNTRACK_PRIORITY && self.is_reply;
-        let sees_input = origin.kind != OriginKind::Host
-            && matches!(
-                (hook, self.is_reply),
-                (Hook::Forward, _) | (Hook::Prerouting, false) | (Hook::Postrouting, true)
-            );
+        let faces_client = matches!(hook, Hook::Prerouting | Hook::Input) != self.is_reply;
+        let sees_input = origin.kind != OriginKind::Host && (hook == Hook::Forward || faces_client);
         let mut parts = Vec::new();
         match &future.route {
             Route::Forward(Some(output)) | Route::Output(output) if is_untracked => {
@@ -87,10 +84,13 @@ impl PortRule<'_> {
                     ]
                 }));
             }
-            parts.push([
-                "-m conntrack --ctstate DNAT".into(),
-                "ct status dnat".into(),
-            ]);
+            // The clients of `docker-proxy` are not translated.
+            let is_proxied = faces_client && matches!(hook, Hook::Input | Hook::Output);
+            parts.push(if is_proxied {
+                ["-m conntrack", "ct state != invalid"].map(String::from)
+            } else {
+                ["-m conntrack --ctstate DNAT", "ct status dnat"].map(String::from)
+            });
             if origin.is_local() && !sees_input && !self.is_common {
                 let sources = prefix(origin.sources);
                 parts.push([

@@ -1,8 +1,9 @@
 //! The two paths of a published port, and the firewall's verdicts for both.
 //!
 //! Behind Docker's ingress, forward chains see the published port and the address of Docker's sandbox.
-//! Behind ours, they see the task's port and address. Docker's ingress has no IPv6, so such connections
-//! end at the host, whose input chains say whether they are welcome.
+//! Behind ours, they see the task's port and address. Docker translates no IPv6, so such connections
+//! end at the host, whose input chains say whether they are welcome. Since Docker 29.8, `docker-proxy` serves
+//! all that isn't translated, and its own connections to the sandbox pass the output chains.
 
 use std::io;
 use std::net::IpAddr;
@@ -30,6 +31,8 @@ pub struct Switch {
     pub bridge: Interface,
     /// The IPv4 address of Docker's ingress there.
     pub sandbox: IpAddr,
+    /// The result of [`Firewall::find_mappings`].
+    pub has_proxy: bool,
     /// The interface that leads to our network.
     pub router: Interface,
     /// The tasks' addresses on our network, for each of its IP versions. Their ports are ignored.
@@ -59,6 +62,7 @@ pub struct Case {
     pub domain: Cond,
     pub present: Connection,
     pub future: Connection,
+    pub proxy: Option<[Connection; 2]>,
     /// The addresses that masquerading gives the clients on both paths, if they are known.
     nat_sources: [Option<IpAddr>; 2],
 }
@@ -156,6 +160,37 @@ impl Switch {
         })
     }
 
+    /// Whether `docker-proxy` counts as serving an IP version. If the bridge has IPv6, Docker may instead
+    /// lead those clients to a sandbox that can't serve them, so the proxy only counts where it may open a port.
+    pub fn proxies(&self, family: Family) -> bool {
+        let has_ipv6 = |other: &Bridge| other.interface == self.bridge && other.address.is_ipv6();
+        let is_certain = family == Family::Ipv4 || !self.bridges.iter().any(has_ipv6);
+        self.has_proxy && (is_certain || self.to == Publisher::Docker)
+    }
+
+    /// The connections of a group of clients to `docker-proxy`, and the proxy's own to the sandbox.
+    pub fn proxy(&self, origin: &Origin, ports: Ports) -> Option<[Connection; 2]> {
+        let mut program = origin.clone();
+        (program.kind, program.sources) = (OriginKind::Host, self.gateway()?.into());
+        let mut inbound = self.connection(Publisher::Docker, origin, ports)?;
+        let mut onward = self.connection(Publisher::Docker, &program, ports)?;
+        let any = Endpoint::any(origin.family()).addresses;
+        let host = origin.address.map_or(any, Into::into);
+        (inbound.server.addresses, inbound.server.alias) = (host, host);
+        inbound.route = match origin.kind {
+            OriginKind::Host => Route::Loop,
+            _ => Route::Local,
+        };
+        (inbound.nat, onward.nat) = (Nat::Proxied, Nat::Proxied);
+        self.proxies(origin.family()).then_some([inbound, onward])
+    }
+
+    /// The host's address on the sandbox's bridge.
+    fn gateway(&self) -> Option<IpAddr> {
+        let mut subnets = self.bridges.iter().map(|bridge| bridge.address);
+        Some(subnets.find(|subnet| subnet.contains(self.sandbox))?.ip())
+    }
+
     /// A case for each group of clients that would be served.
     pub(super) fn cases(&self, logic: &mut Logic, ports: Ports) -> Vec<Case> {
         let from = match self.to {
@@ -165,9 +200,10 @@ impl Switch {
         let origins = Origin::all(&self.outside, &self.bridges);
         let cases = origins.into_iter().filter_map(|origin| {
             let present = self.connection(from, &origin, ports)?;
+            let proxy = self.proxy(&origin, ports);
             let future = self
                 .connection(self.to, &origin, ports)
-                .filter(|future| future.route != Route::Local)?;
+                .filter(|future| future.route != Route::Local || proxy.is_some())?;
             let clients = origin.clients(logic, &self.outside);
             let destinations = origin.destinations(logic, &self.outside);
             Some(Case {
@@ -178,6 +214,7 @@ impl Switch {
                 clients,
                 present,
                 future,
+                proxy,
             })
         });
         cases.collect()
@@ -188,11 +225,7 @@ impl Switch {
     fn nat_source(&self, by: Publisher, origin: &Origin) -> Option<IpAddr> {
         match by {
             _ if !origin.is_local() => None,
-            Publisher::Docker => {
-                let mut addresses = self.bridges.iter().map(|bridge| bridge.address);
-                let address = addresses.find(|address| address.contains(self.sandbox))?;
-                (origin.family() == Family::Ipv4).then_some(address.ip())
-            }
+            Publisher::Docker => self.gateway().filter(|_| origin.family() == Family::Ipv4),
             // The router has no address, so the kernel takes the host's first one.
             Publisher::Agent => Some(self.outside.entrances_of(origin.family()).next()?.address),
         }
@@ -205,8 +238,20 @@ impl Case {
     }
 
     pub fn walk(&self, firewall: &mut Firewall, logic: &mut Logic) -> io::Result<Walks> {
-        let present = firewall.walk(logic, &self.present, self.domain, self.nat_sources[0])?;
-        let future = firewall.walk(logic, &self.future, self.domain, self.nat_sources[1])?;
+        let mut walk = |path: &Connection, nat_source| -> io::Result<Outcome> {
+            let mut outcome = firewall.walk(logic, path, self.domain, nat_source)?;
+            if let (Some(legs), None | Some(Publisher::Docker)) = (&self.proxy, path.publisher()) {
+                let proxied = outcome.take_untranslated(logic, path);
+                for leg in legs.iter().filter(|_| proxied != NEVER) {
+                    let walked = firewall.walk(logic, leg, proxied, None)?;
+                    outcome.barriers.extend(walked.barriers);
+                    outcome.unknowns.extend(walked.unknowns);
+                }
+            }
+            Ok(outcome)
+        };
+        let present = walk(&self.present, self.nat_sources[0])?;
+        let future = walk(&self.future, self.nat_sources[1])?;
         // A service such as syslog works without replies.
         let is_one_way = if self.ports.is_tcp {
             NEVER
@@ -233,7 +278,7 @@ impl Case {
     pub fn change(&self, logic: &mut Logic, verdicts: Verdicts, opens: bool) -> Cond {
         if opens {
             logic.and_not(verdicts.future, verdicts.present)
-        } else if self.present.route == Route::Local {
+        } else if self.present.route == Route::Local && self.proxy.is_none() {
             // Nothing serves these clients yet.
             NEVER
         } else {

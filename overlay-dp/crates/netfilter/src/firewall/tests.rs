@@ -1,5 +1,6 @@
 //! Predictions for listed tables, which need no kernel.
 
+mod mappings;
 mod origins;
 
 use std::net::IpAddr;
@@ -101,6 +102,7 @@ fn switch(has_ipv6: bool) -> Switch {
         bridges: Vec::new(),
         bridge: interface("docker_gwbridge"),
         sandbox: ip("172.18.0.2"),
+        has_proxy: false,
         router: interface("ovr-1"),
         tasks: ["10.0.1.0/24"]
             .into_iter()

@@ -205,9 +205,9 @@ impl<'a> Change<'a> {
         // Translations by others are left alone, and so are connections to another host's port.
         let is_ours = || self.published.find(flow).next().is_some() && is_own(flow.to.ip());
         // An earlier agent's TCP connection may lead to a task whose own agent is down, and so can't
-        // announce it. If the task is gone, the connection ends by itself.
-        let is_inherited = flow.protocol == PROTO_TCP && flow.by != flow.to;
-        !self.now.leads(flow) && (self.before.leads(flow) || !is_inherited && is_ours())
+        // announce it. An untranslated one may lead to `docker-proxy`. Without a server, both end by themselves.
+        let is_tcp = flow.protocol == PROTO_TCP;
+        !self.now.leads(flow) && (self.before.leads(flow) || !is_tcp && is_ours())
     }
 }
 
@@ -308,7 +308,9 @@ mod tests {
         assert!(!is_stale(&to_task, &unknown, &now, &own));
         let known = rules(&[("8080:80", "10.0.0.50")]);
         assert!(is_stale(&to_task, &known, &now, &own), "it has left");
-        assert!(is_stale(&tcp("172.31.1.5:8080"), &unknown, &now, &own));
+        let to_proxy = tcp("172.31.1.5:8080");
+        assert!(!is_stale(&to_proxy, &unknown, &now, &own), "a switch");
+        assert!(!is_stale(&to_proxy, &known, &now, &own), "a task has left");
     }
 
     #[test]

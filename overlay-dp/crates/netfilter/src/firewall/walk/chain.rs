@@ -171,7 +171,7 @@ impl Run<'_, '_> {
                         ..
                     } = evaluator.walk;
                     let when = logic.and_not(matches, packet.is_tracked);
-                    if connection.nat != Nat::None {
+                    if !matches!(connection.nat, Nat::None | Nat::Proxied) {
                         // Without conntrack, the packet is not translated.
                         possible.push((Verdict::Drop, when));
                     } else {

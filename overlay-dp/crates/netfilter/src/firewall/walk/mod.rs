@@ -68,6 +68,7 @@ impl Firewall {
         clients: Cond,
         nat_source: Option<IpAddr>,
     ) -> io::Result<Outcome> {
+        use Hook::{Forward, Input, Output, Postrouting, Prerouting};
         logic.trim_cache();
         let (packet, has_valid_ports) = Packet::new(logic, connection, nat_source);
         let outcome = Outcome {
@@ -90,10 +91,11 @@ impl Firewall {
         for stage in Stage::ALL {
             walk.packet.begin(walk.logic, stage);
             let hooks: &[_] = match connection.route {
-                Route::Forward(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
-                Route::Local if !stage.is_reply() => &[Hook::Prerouting, Hook::Input],
-                Route::Output(_) if stage.is_reply() => &[Hook::Prerouting, Hook::Input],
-                Route::Local | Route::Output(_) => &[Hook::Output, Hook::Postrouting],
+                Route::Forward(_) => &[Prerouting, Forward, Postrouting],
+                Route::Local if !stage.is_reply() => &[Prerouting, Input],
+                Route::Output(_) if stage.is_reply() => &[Prerouting, Input],
+                Route::Local | Route::Output(_) => &[Output, Postrouting],
+                Route::Loop => &[Output, Postrouting, Prerouting, Input],
             };
             hooks.iter().try_for_each(|hook| walk.hook(*hook))?;
         }
@@ -229,6 +231,12 @@ impl Walk<'_> {
             }
             Some(_) => self.run_by_priority(chains.into_iter().map(Step::Chain), when)?,
             None if self.connection.nat == Nat::ByRules && hook == Hook::Postrouting => {
+                return self.run_by_priority(chains.into_iter().map(Step::Chain), when);
+            }
+            // The output hook has already settled a looped connection's destination.
+            None if self.connection.route == Route::Loop && hook == Hook::Prerouting => {}
+            None if self.connection.nat == Nat::Proxied => {
+                let when = self.logic.and_not(when, self.packet.is_untracked);
                 return self.run_by_priority(chains.into_iter().map(Step::Chain), when);
             }
             None if chains.is_empty() => {}

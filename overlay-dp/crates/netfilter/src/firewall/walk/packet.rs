@@ -54,10 +54,10 @@ impl Packet {
         let Connection { client, server, .. } = connection;
         let family = connection.family();
         let (position, is_client_valid) = logic.position(Block::ClientPort, &client.ports);
-        let is_from_host = matches!(connection.route, Route::Output(_));
+        let is_from_host = matches!(connection.route, Route::Output(_) | Route::Loop);
         let [client, client_alias] = ends(logic, Block::Client, client, &position, is_from_host);
         let (position, is_server_valid) = logic.position(Block::ServerPort, &server.ports);
-        let is_to_host = connection.route == Route::Local;
+        let is_to_host = matches!(connection.route, Route::Local | Route::Loop);
         let block = if is_to_host {
             Block::Host
         } else {
@@ -76,7 +76,7 @@ impl Packet {
                 },
                 number(libc::RTN_LOCAL.into()),
             ],
-            Nat::None | Nat::Masquerade | Nat::ByRules => server_alias.clone(),
+            Nat::None | Nat::Masquerade | Nat::ByRules | Nat::Proxied => server_alias.clone(),
         };
         let ether_type = if family == Family::Ipv4 {
             libc::ETH_P_IP
@@ -164,7 +164,7 @@ impl Packet {
         let routed;
         let mut output = match &connection.route {
             Route::Forward(output) => ("server's interface", output),
-            Route::Local => ("", &none),
+            Route::Local | Route::Loop => ("", &none),
             Route::Output(output) => {
                 // Output chains see the interface that was chosen before the translation.
                 routed = Some(
@@ -178,7 +178,11 @@ impl Packet {
                 ("", &routed)
             }
         };
-        if self.stage.is_reply() {
+        let is_reversed = match connection.route {
+            Route::Loop => matches!(hook, Hook::Output | Hook::Postrouting),
+            _ => self.stage.is_reply(),
+        };
+        if is_reversed {
             (input, output) = (output, input);
         }
         if hook == Hook::Prerouting {

@@ -5,10 +5,11 @@ use std::rc::Rc;
 
 use super::packet::Packet;
 use crate::firewall::connection::{Connection, Stage};
-use crate::firewall::logic::{Bits, Cond, Logic};
+use crate::firewall::logic::{Bits, Cond, Logic, NEVER};
 use crate::firewall::read::sets::Data;
-use crate::firewall::read::{Base, Firewall};
+use crate::firewall::read::{Base, CONNTRACK_PRIORITY, Firewall};
 use crate::firewall::rule::Rule;
+use crate::nftables::Hook;
 
 /// The unique name of a set, and a key.
 pub type SetKey = (String, Bits);
@@ -75,5 +76,22 @@ impl Outcome {
         barriers.fold(self.domain, |rest, barrier| {
             logic.and_not(rest, barrier.drops)
         })
+    }
+
+    /// Returns the condition under which a connection is not translated, and forgets what drops it then.
+    pub fn take_untranslated(&mut self, logic: &mut Logic, connection: &Connection) -> Cond {
+        let mut taken = connection.publisher().map_or(self.domain, |_| NEVER);
+        self.barriers.retain_mut(|barrier| {
+            let base = &barrier.base;
+            // A chain before conntrack may hide the packet from NAT.
+            let decides = (base.is_nat || base.priority <= CONNTRACK_PRIORITY)
+                && matches!(base.hook, Hook::Prerouting | Hook::Output);
+            if decides && barrier.stage == Stage::First {
+                taken = logic.or(taken, barrier.drops);
+            }
+            barrier.drops = logic.and_not(barrier.drops, taken);
+            barrier.drops != NEVER
+        });
+        taken
     }
 }

@@ -67,7 +67,7 @@ async fn connect_with_address(
 ) -> Result<()> {
     let mut invalid = settings.clone();
     invalid.requested.ipv4_address = ip.to_string();
-    if client.major_release().await? >= Some(SYSCTLS_RELEASE) {
+    if client.release().await? >= Some((SYSCTLS_RELEASE, 0)) {
         let options = &mut invalid.driver_opts;
         options.insert(SYSCTLS_OPTION.to_owned(), INVALID_VALUE.to_owned());
     } else {
