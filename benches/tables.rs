@@ -153,6 +153,7 @@ fn slow_path(criterion: &mut Criterion) -> Result<()> {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: overlay_core::model::Stack::None,
     };
     tables.port_up(THIRD_PORT, &third)?;
     let tables: Tables = tables;

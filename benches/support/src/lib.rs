@@ -20,7 +20,7 @@ use criterion::Criterion;
 use overlay_bpf::Bpf;
 use overlay_common::layout::Config;
 use overlay_common::wire::{Mac, map_v4};
-use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Vni};
+use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Stack, Vni};
 use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, Tables};
 use overlay_frames::{BROADCAST, ETH_ARP, Ends, eth};
 
@@ -114,6 +114,7 @@ pub fn endpoint(name: &str, ip: Ipv4Addr) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

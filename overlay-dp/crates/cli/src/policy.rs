@@ -34,7 +34,8 @@ pub enum PolicyCommand {
     policies accepts everything, unless 'policy default NETWORK deny' is set. Replies to connections that a \
     container opened itself always pass, as do ARP, neighbour discovery and ICMP errors.
 
-WHO is any, service:NAME, container:NAME, an address or a subnet. --from also takes outside: the hosts themselves, and traffic \
+WHO is any, service:NAME, container:NAME, an address, a subnet, or stack:NAME for all containers of a Swarm stack or Compose \
+    project. --from also takes outside: the hosts themselves, and traffic \
     through their published ports.
 
 With --egress, the policy applies to what the --from containers send, and --to may be outside or any address. A \
@@ -46,6 +47,7 @@ Examples:
   overlay-dp policy add web-public --network uber-net --to service:web --from outside --proto tcp --port 80
   overlay-dp policy add no-db --network uber-net --to service:db --from service:web --action deny
   overlay-dp policy add backup --network uber-net --to service:db --from container:backup.1
+  overlay-dp policy add shop --network uber-net --to service:db --from stack:shop --proto tcp --port 5432
   overlay-dp policy add ping --network uber-net --to service:web --proto icmp
   overlay-dp policy add smtp --network uber-net --egress --from service:web --to outside --proto tcp --port 25 --action deny
   overlay-dp policy add pay --network uber-net --egress --from service:api --to dns:api.example.com --audit"

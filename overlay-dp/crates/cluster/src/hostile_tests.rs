@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{LeaseRequest, NetworkSpec, OffsetRange, StateUpdate, Version};
-use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
+use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Stack, Vni};
 use quinn::{ClientConfig, Connection};
 use tempfile::TempDir;
 use time::OffsetDateTime;
@@ -116,6 +116,7 @@ fn endpoint(network: &Network, name: &str, offset: u32) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

@@ -11,6 +11,7 @@ mod name;
 mod nat_traversal;
 pub mod placeholder;
 mod service;
+mod stack;
 mod swarm;
 mod task_spec;
 
@@ -35,6 +36,7 @@ pub use nat_traversal::{NatTraversal, is_path_addr};
 pub use service::{
     Balancing, EndpointMode, PortCount, PortSelector, Protocol, Service, ServicePort,
 };
+pub use stack::Stack;
 pub use swarm::{FormerPorts, INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
 pub use task_spec::TaskSpec;
 
@@ -306,6 +308,9 @@ pub struct Endpoint {
     /// counts as having its service's current ports and aliases.
     #[serde(default, with = "Hint::<11>")]
     pub task_spec: Option<Box<TaskSpec>>,
+    /// Its container's stack or Compose project.
+    #[serde(default, with = "Hint::<12>")]
+    pub stack: Stack,
 }
 
 impl Endpoint {

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::fnv::fnv1a_32;
 use crate::format::{self, Since};
-use crate::model::{Vni, check_name, is_same_name, placeholder};
+use crate::model::{Stack, Vni, check_name, is_same_name, placeholder};
 use crate::rules::{Effect, Peer, Ports, Rule};
 
 pub use applicable::Applicable;
@@ -123,6 +123,8 @@ pub enum Selector {
     Outside,
     /// The addresses that the container has resolved from these names.
     Dns(DomainPattern),
+    /// The containers of the Swarm stack or Compose project with this name.
+    Stack(String),
 }
 
 /// A protocol that rules can distinguish.
@@ -195,8 +197,8 @@ impl FromStr for PolicyProtocol {
 pub enum PolicyError {
     /// Not a selector.
     #[error(
-        "'{0}' is neither a source nor a destination: use any, service:NAME, container:NAME, \
-         dns:NAME, outside, or an address such as 10.0.0.0/24"
+        "'{0}' is neither a source nor a destination: use any, service:NAME, stack:NAME, \
+         container:NAME, dns:NAME, outside, or an address such as 10.0.0.0/24"
     )]
     Selector(String),
     /// Not a port or a range of ports.
@@ -247,13 +249,13 @@ pub enum PolicyError {
 }
 
 impl Policy {
-    /// The policy's rule. One whose peer is a container or a DNS name has no peers yet: only the tables
-    /// know their addresses.
+    /// The policy's rule. One whose peer is a container, a stack or a DNS name has no peers yet: only the
+    /// tables know what these stand for.
     pub fn compiled(&self) -> Rule {
         let peer = match self.rule.peer() {
             Selector::Any => Some(Peer::Any),
             Selector::Service(name) => Some(Peer::Service(identity(name))),
-            Selector::Container(_) | Selector::Dns(_) => None,
+            Selector::Container(_) | Selector::Stack(_) | Selector::Dns(_) => None,
             Selector::Addresses(net) => Some(canonical(net).into()),
             Selector::Outside => Some(Peer::Outside),
         };
@@ -295,6 +297,14 @@ impl PolicyProtocol {
 }
 
 impl Selector {
+    /// Whether it selects containers by a name.
+    pub const fn names_containers(&self) -> bool {
+        matches!(
+            self,
+            Selector::Service(_) | Selector::Container(_) | Selector::Stack(_)
+        )
+    }
+
     /// The range of addresses that this selects, if it selects by address.
     pub fn addresses(&self) -> Option<IpNetwork> {
         match self {
@@ -371,7 +381,7 @@ impl PolicyRule {
     pub fn check(&self) -> Result<(), PolicyError> {
         for selector in [&self.from, &self.to] {
             match selector {
-                Selector::Service(name) | Selector::Container(name)
+                Selector::Service(name) | Selector::Container(name) | Selector::Stack(name)
                     if check_name(name).is_err() =>
                 {
                     return Err(PolicyError::Selector(selector.to_string()));
@@ -425,17 +435,19 @@ impl PolicyRule {
         }
     }
 
-    /// Whether the rule applies to an endpoint with this name, service and addresses.
+    /// Whether the rule applies to an endpoint with this name, service, stack and addresses.
     pub fn is_about(
         &self,
         name: &str,
         service: Option<&str>,
+        stack: &Stack,
         ips: impl Iterator<Item = IpAddr>,
     ) -> bool {
         match self.subject() {
             Selector::Any => true,
             Selector::Service(name) => service.is_some_and(|service| is_same_name(service, name)),
             Selector::Container(other) => is_same_name(name, other),
+            Selector::Stack(name) => stack.is(name),
             Selector::Addresses(net) => { ips }.any(|ip| canonical(net).contains(ip)),
             Selector::Outside | Selector::Dns(_) => false,
         }
@@ -468,6 +480,7 @@ impl fmt::Display for Selector {
             Selector::Any => f.write_str("any"),
             Selector::Service(name) => write!(f, "service:{name}"),
             Selector::Container(name) => write!(f, "container:{name}"),
+            Selector::Stack(name) => write!(f, "stack:{name}"),
             Selector::Addresses(net) if is_one(net) => write!(f, "{}", net.ip()),
             Selector::Addresses(net) => write!(f, "{net}"),
             Selector::Outside => f.write_str("outside"),
@@ -490,6 +503,7 @@ impl FromStr for Selector {
             _ if text == "outside" => Some(Selector::Outside),
             Some(("service", name)) => named(name).map(Selector::Service),
             Some(("container", name)) => named(name).map(Selector::Container),
+            Some(("stack", name)) => named(name).map(Selector::Stack),
             Some(("dns", name)) => {
                 let invalid = || PolicyError::Domain(text.to_owned());
                 Some(Selector::Dns(
@@ -507,6 +521,7 @@ impl Serialize for Selector {
         match self {
             Selector::Container(_) => format::require::<7, S>(&serializer)?,
             Selector::Dns(_) => format::require::<9, S>(&serializer)?,
+            Selector::Stack(_) => format::require::<12, S>(&serializer)?,
             _ => {}
         }
         serializer.collect_str(self)

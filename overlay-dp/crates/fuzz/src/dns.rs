@@ -2,7 +2,7 @@
 //! about our names.
 
 use hickory_proto::op::Message;
-use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
+use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Stack, Vni};
 use overlay_dns::{Names, Outcome, Transport, answer, fuzzing};
 
 const VNI: Vni = match Vni::new(4096) {
@@ -40,6 +40,7 @@ fn names() -> Names {
                 swarm_vip: None,
                 assigned: None,
                 task_spec: None,
+                stack: Stack::None,
             },
         );
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::{Command, LeaseRequest, NetworkSpec, Secrets, StateMachine};
 use overlay_core::format::Format;
-use overlay_core::model::{Endpoint, Host, HostId};
+use overlay_core::model::{Endpoint, Host, HostId, Stack};
 use overlay_gossip::swim::{Id, Output};
 use overlay_gossip::{ClusterView, Follower, Leader, Swim};
 use rand::SeedableRng;
@@ -159,6 +159,7 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: Stack::None,
         });
     }
     let group = |last| overlay_core::multicast::Group::new([239, 1, 1, last].into());

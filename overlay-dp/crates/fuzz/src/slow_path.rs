@@ -6,7 +6,7 @@ use std::time::Duration;
 use overlay_common::counters::DropReason;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::ETH_LEN;
-use overlay_core::model::{Endpoint, MacAddr, Network, Subnet, Vni};
+use overlay_core::model::{Endpoint, MacAddr, Network, Stack, Subnet, Vni};
 use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, Output, SlowPath};
 use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, Tables};
 
@@ -90,6 +90,7 @@ fn build() -> Result<Tables, overlay_core::tables::Error> {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     };
     for (ifindex, last) in [(1, A), (7, B)] {
         tables.port_up(ifindex, &endpoint(last))?;

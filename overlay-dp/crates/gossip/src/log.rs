@@ -37,7 +37,8 @@ const MAX_ALIASES: usize = 64;
 /// Whether an endpoint is valid in itself, whatever the cluster state says. This bounds what it
 /// costs to keep one that waits for a state that allows it.
 fn well_formed(endpoint: &Endpoint) -> bool {
-    let mut names = endpoint.aliases.iter().chain(&endpoint.service);
+    let names = endpoint.aliases.iter().chain(&endpoint.service);
+    let mut names = names.chain(endpoint.stack.name());
     check_name(&endpoint.name).is_ok()
         && endpoint.mac.is_unicast()
         // A router in Swarm's network may have no address.
@@ -50,6 +51,7 @@ fn well_formed(endpoint: &Endpoint) -> bool {
 /// Bytes: at least what an endpoint takes in a frame, and about what it takes in memory.
 pub(crate) fn cost(endpoint: &Endpoint) -> usize {
     let names = endpoint.aliases.iter().chain(&endpoint.service);
+    let names = names.chain(endpoint.stack.name());
     let spec = endpoint.task_spec.as_ref();
     let names = names.chain(spec.into_iter().flat_map(|spec| spec.names()));
     let names = names.map(|name| name.len() + 32);

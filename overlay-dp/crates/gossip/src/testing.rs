@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, OffsetRange, Reply, Secrets, StateMachine,
 };
-use overlay_core::model::{Endpoint, Host, HostId, Network, Vni};
+use overlay_core::model::{Endpoint, Host, HostId, Network, Stack, Vni};
 
 use crate::wire::Position;
 use crate::{ClusterView, Event};
@@ -153,5 +153,6 @@ pub fn endpoint(network: &Network, offset: u32) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }

@@ -117,6 +117,7 @@ mod tests {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: overlay_core::model::Stack::None,
         };
         (HostId(1), endpoint)
     }

@@ -100,8 +100,7 @@ async fn policies(State(ctx): State<Ctx>) -> Answer<Vec<PolicyInfo>> {
 /// # Errors
 /// When a name in the rule is nobody's on the network: most likely it is misspelt.
 async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<()> {
-    let named = |who: &&Selector| matches!(who, Selector::Service(_) | Selector::Container(_));
-    if ![&rule.to, &rule.from].iter().any(named) {
+    if !rule.to.names_containers() && !rule.from.names_containers() {
         return Ok(());
     }
     let endpoints = ctx.cluster.look_up(network.vni).await;
@@ -114,6 +113,7 @@ async fn check_names(ctx: &Ctx, network: &Network, rule: &PolicyRule) -> Result<
         let found = match who {
             Selector::Service(name) => has(&|it| it.is_task_of(name)) || is_made(name),
             Selector::Container(name) => has(&|it| is_same_name(&it.name, name) && !it.router),
+            Selector::Stack(name) => has(&|it| it.stack.may_be(name) && !it.router),
             _ => true,
         };
         ensure!(

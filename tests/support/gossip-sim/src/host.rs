@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Endpoint, HostId, NetworkId, Vni};
+use overlay_core::model::{Endpoint, HostId, NetworkId, Stack, Vni};
 use overlay_core::multicast::Group;
 use overlay_gossip::swim::Id;
 use overlay_gossip::{ClusterView, Event, Swim};
@@ -224,6 +224,7 @@ impl Node {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: Stack::None,
         };
         (name.to_owned(), endpoint)
     }

@@ -54,6 +54,7 @@ impl PortPolicies {
             of_network,
             &names,
             endpoint.service.as_deref(),
+            &endpoint.stack,
             &endpoint.ips,
         ));
         let default = state.default_action(endpoint.vni);

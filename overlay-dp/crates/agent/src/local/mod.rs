@@ -171,7 +171,9 @@ impl LocalState {
     pub fn apply(&mut self, change: Change) {
         match change {
             Change::Uplink(name) => self.uplink = Some(name),
-            Change::Port(port) => {
+            Change::Port(mut port) => {
+                // The records of earlier releases only have the labels.
+                port.update_stack();
                 self.remove_port(&port.local.port);
                 *self.networks.entry(port.endpoint.vni).or_default() += 1;
                 let keys = Lookup::of(&port);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
-use overlay_core::model::{Endpoint, Network, SubnetAlias};
+use overlay_core::model::{Endpoint, Network, Stack, SubnetAlias};
 use overlay_core::policy::Selector;
 use overlay_core::tables::PortOptions;
 use overlay_host::Error::{NamespaceGone, NoNamespacePath, NoProcess, NotANamespace};
@@ -112,6 +112,15 @@ impl ContainerPort {
             .attachment
             .as_ref()
             .is_some_and(|attachment| attachment.is_netavarks())
+    }
+
+    /// Gives the endpoint the stack that the labels show.
+    pub(crate) fn update_stack(&mut self) {
+        self.endpoint.stack = if self.is_unidentified {
+            Stack::Unknown
+        } else {
+            Stack::new(self.labels.stack.as_deref())
+        };
     }
 
     /// The settings in the port's map entry that don't come from the endpoint.

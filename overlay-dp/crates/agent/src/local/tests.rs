@@ -27,6 +27,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: overlay_core::model::Stack::None,
         },
         netns: NetnsSpec::Pid(number.into()),
         local: LocalContainer {

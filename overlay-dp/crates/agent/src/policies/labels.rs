@@ -74,13 +74,13 @@ pub fn unfiltered_networks(desired: &Desired) -> BTreeSet<(String, String)> {
     all
 }
 
-/// Reports the labels that name a service or container which is on none of their networks.
+/// Reports the labels that name a service, stack or container which is on none of their networks.
 pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Report) {
     let (mut present, mut labels) = (BTreeMap::new(), BTreeMap::new());
     for Port { port, policies, .. } in desired.ports.values() {
         let vni = port.endpoint.vni;
         for (label, peer) in &policies.expected_peers {
-            if matches!(peer, Selector::Service(_) | Selector::Container(_)) {
+            if peer.names_containers() {
                 let names = present.entry(vni).or_insert_with(|| peers_on(cluster, vni));
                 *labels
                     .entry((port.selector(), label, peer, port.labels.stack.as_deref()))
@@ -94,6 +94,7 @@ pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Rep
                 "use its name in the file, or service:/NAME for a service outside this stack or \
                  project"
             }
+            (Selector::Stack(_), _) => "see 'docker stack ls' or 'docker compose ls'",
             _ => "see 'overlay-dp container ls'",
         };
         let problem = format!(
@@ -105,7 +106,7 @@ pub(super) fn check_peers(desired: &Desired, cluster: &Cluster, report: &mut Rep
     }
 }
 
-/// The services and containers of a network, as selectors in lower case.
+/// The services, stacks and containers of a network, as selectors in lower case.
 fn peers_on(cluster: &Cluster, vni: Vni) -> BTreeSet<String> {
     let mut all: Vec<Selector> = cluster.state(|state| {
         let services = state.services().filter(|service| {
@@ -121,6 +122,7 @@ fn peers_on(cluster: &Cluster, vni: Vni) -> BTreeSet<String> {
     });
     for (_, endpoint) in cluster.endpoints(vni) {
         all.extend(endpoint.service.map(Selector::Service));
+        all.extend(endpoint.stack.name().cloned().map(Selector::Stack));
         all.push(Selector::Container(endpoint.name));
     }
     all.iter()

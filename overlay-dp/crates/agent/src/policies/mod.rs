@@ -141,6 +141,16 @@ impl Policies {
                 );
             }
         }
+        for vni in local.networks() {
+            if self.tables.read().has_peers_of_unknown_stack(vni) {
+                let problem = "some containers' stacks are unknown here, so each policy that denies a \
+                               stack denies them, and none that allows a stack admits them: start \
+                               and upgrade all agents, and restart this one if that doesn't help";
+                // Docker may be about to return a container's labels.
+                let network = network_name(&self.cluster, vni);
+                report.add_with(true, Code::PolicyIncomplete, network, problem);
+            }
+        }
         for port in self.tables.read().ports_with_too_many_rules() {
             let problem = "its policies combine too many peers and ports, so they deny everything: \
                            use address ranges and port ranges";

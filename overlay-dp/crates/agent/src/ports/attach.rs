@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_cluster::Cluster;
-use overlay_core::model::{Endpoint, Network, check_name};
+use overlay_core::model::{Endpoint, Network, Stack, check_name};
 use overlay_host::{Netlink, Netns, PortSpec};
 use overlay_kubernetes::PodRange;
 use overlay_kubernetes::network_policy::NetworkPolicies;
@@ -242,6 +242,7 @@ impl Attacher {
             swarm_vip: None,
             assigned: spec.assigned,
             task_spec: None,
+            stack: Stack::Unknown,
         };
         let sandbox = match &spec.placement {
             Placement::Docker { found_at, .. } => Some(Sandbox {
@@ -303,7 +304,7 @@ impl Attacher {
             allow_ips: spec.allow_ips.clone(),
             allow_prefixes: spec.allow_prefixes.clone(),
         };
-        let port = ContainerPort {
+        let mut port = ContainerPort {
             endpoint,
             netns,
             local,
@@ -321,6 +322,7 @@ impl Attacher {
             labels: spec.labels.clone(),
             is_starting: sandbox.is_some() && spec.service.is_some(),
         };
+        port.update_stack();
         if let Some(pod) = &spec.pod {
             self.protect_pod(&port, pod).await?;
             spec.steps.done("policies");

@@ -127,6 +127,7 @@ impl Ports {
             of_service,
             ..named.labels
         };
+        port.update_stack();
         self.copy_service_labels(&mut port);
         if port.endpoint.service != before.endpoint.service {
             port.endpoint.unready = self.is_checked(&port.endpoint);

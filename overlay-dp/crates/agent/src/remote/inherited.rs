@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Endpoint, MacAddr, Vni, ip_addr, placeholder};
+use overlay_core::model::{Endpoint, MacAddr, Stack, Vni, ip_addr, placeholder};
 use overlay_core::policy::identity;
 use overlay_core::tables::MapContents;
 
@@ -87,6 +87,7 @@ impl<'a> Reader<'a> {
             swarm_vip: swarm_vip.and_then(|vip| self.addresses.get(vip)?.first().copied()),
             assigned: None,
             task_spec: None,
+            stack: Stack::Unknown,
         })
     }
 }
@@ -116,6 +117,7 @@ mod tests {
             swarm_vip: service.map(|_| network.address_at(VIP)[0]),
             assigned: None,
             task_spec: None,
+            stack: Stack::Unknown,
         }
     }
 

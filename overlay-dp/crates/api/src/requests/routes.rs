@@ -101,8 +101,8 @@ pub(super) const ROUTES: &[Route] = &[
     route(
         "POST /v1/policies",
         "name network ports protocol protocol=tcp protocol=udp protocol=icmp
-         to to=any to=outside to=service to=container to=dns
-         from from=any from=outside from=service from=container from=dns
+         to to=any to=outside to=service to=container to=dns to=stack
+         from from=any from=outside from=service from=container from=dns from=stack
          action action=allow action=deny force direction direction=ingress direction=egress audit
          ?if_not_exists",
     ),

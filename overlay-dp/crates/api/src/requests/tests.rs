@@ -60,12 +60,13 @@ fn with_parsed_values(mut all: Names, selectors: &[&str], probes: &[&str]) -> Na
     | Selector::Service(_)
     | Selector::Container(_)
     | Selector::Dns(_)
+    | Selector::Stack(_)
     | Selector::Addresses(_)) = Selector::Any;
     let (Probe::Tcp(_) | Probe::Http(..)) = Probe::Tcp(1);
     for (fields, values) in [
         (
             selectors,
-            &["any", "outside", "service", "container", "dns"][..],
+            &["any", "outside", "service", "container", "dns", "stack"][..],
         ),
         (probes, &["tcp", "http"]),
     ] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_cluster::{Cluster, Config, Error, Event, Start, Token};
 use overlay_core::cluster_state::{LeaseRequest, NetworkSpec};
-use overlay_core::model::{Endpoint, HostId, Network, Vni};
+use overlay_core::model::{Endpoint, HostId, Network, Stack, Vni};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -192,6 +192,7 @@ impl TestHost {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: Stack::None,
         }
     }
 

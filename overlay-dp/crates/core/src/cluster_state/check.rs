@@ -8,7 +8,7 @@ use crate::model::{Endpoint, HostId, MacAddr, ModelError, Network, Vni, check_na
 /// Why a host can't have an endpoint that it has announced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
-    /// The endpoint's name, an alias or the service's name is invalid.
+    /// The endpoint's name, an alias, or the name of its service or stack is invalid.
     #[error(transparent)]
     Name(#[from] ModelError),
     /// The host is not a member of the cluster.
@@ -76,7 +76,8 @@ impl ClusterState {
             return Err(RecordFault::Aliases);
         }
         check_name(&endpoint.name)?;
-        for name in endpoint.aliases.iter().chain(&endpoint.service) {
+        let names = endpoint.aliases.iter().chain(&endpoint.service);
+        for name in names.chain(endpoint.stack.name()) {
             check_name(name)?;
         }
         self.check_addresses(host, endpoint)

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::{DefaultAction, Policy, PolicyAction, PolicyDirection};
+use crate::model::Stack;
 use crate::rules::{Effect, Peer, Rule};
 
 /// The policies that count for a container on one network.
@@ -13,17 +14,20 @@ pub struct Applicable<'a> {
 }
 
 impl<'a> Applicable<'a> {
-    /// Those of a network's policies whose subject includes the container with these names, service and addresses.
+    /// Those of a network's policies whose subject includes the container with these names, service, stack and addresses.
     pub fn select(
         policies: impl IntoIterator<Item = &'a Policy>,
         names: &[&str],
         service: Option<&str>,
+        stack: &Stack,
         ips: &[IpAddr],
     ) -> impl Iterator<Item = &'a Policy> {
         policies.into_iter().filter(move |policy| {
-            names
-                .iter()
-                .any(|name| policy.rule.is_about(name, service, ips.iter().copied()))
+            names.iter().any(|name| {
+                policy
+                    .rule
+                    .is_about(name, service, stack, ips.iter().copied())
+            })
         })
     }
 

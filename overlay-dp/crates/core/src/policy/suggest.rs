@@ -105,6 +105,7 @@ fn includes(selector: &Selector, end: &Selector, endpoints: &[&Endpoint]) -> boo
     let selects = |selector: &Selector, endpoint: &Endpoint| match selector {
         Selector::Service(name) => endpoint.is_task_of(name),
         Selector::Container(name) => is_same_name(&endpoint.name, name),
+        Selector::Stack(name) => endpoint.stack.is(name),
         Selector::Addresses(range) => endpoint.ips.iter().any(|ip| range.contains(*ip)),
         Selector::Any | Selector::Outside | Selector::Dns(_) => false,
     };

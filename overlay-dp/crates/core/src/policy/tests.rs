@@ -105,7 +105,7 @@ fn peers(rule: PolicyRule) -> Vec<Peer> {
 fn an_egress_rule_applies_to_its_source_since_format_8() {
     let mut egress = rule("10.0.0.9", "service:web", None).unwrap();
     egress.direction = PolicyDirection::Egress;
-    assert!(egress.is_about("task", Some("web"), std::iter::empty()));
+    assert!(egress.is_about("task", Some("web"), &Stack::None, std::iter::empty()));
     assert_eq!(format::needed(&egress).number(), 8);
     assert_eq!(peers(egress.clone()), [IpAddr::from([10, 0, 0, 9]).into()]);
     egress.to = Selector::Outside;
@@ -120,7 +120,9 @@ fn an_address_range_stands_for_one_ip_version() {
     assert_eq!(from("::ffff:10.0.0.0/104"), from("10.0.0.0/8"));
     let is_about = |to| {
         let ips = std::iter::once(Ipv4Addr::new(10, 0, 0, 2).into());
-        rule(to, "any", None).unwrap().is_about("c1", None, ips)
+        rule(to, "any", None)
+            .unwrap()
+            .is_about("c1", None, &Stack::None, ips)
     };
     assert!(is_about("::ffff:10.0.0.0/104") && !is_about("::/0"));
 }
@@ -128,7 +130,7 @@ fn an_address_range_stands_for_one_ip_version() {
 #[test]
 fn service_names_ignore_case() {
     let rule = rule("service:web", "service:API", None).unwrap();
-    assert!(rule.is_about("task", Some("Web"), std::iter::empty()));
+    assert!(rule.is_about("task", Some("Web"), &Stack::None, std::iter::empty()));
     assert_eq!(peers(rule), [Peer::Service(identity("api"))]);
     assert_ne!(identity("web"), identity("api"));
 }
@@ -136,4 +138,16 @@ fn service_names_ignore_case() {
 #[test]
 fn identities_are_the_same_in_all_releases() {
     assert_eq!(identity("Web"), 0x0fd9_bc91);
+}
+
+#[test]
+fn a_stack_is_either_end_of_a_rule_since_format_12() {
+    for (to, from) in [("stack:shop", "any"), ("any", "stack:shop")] {
+        assert_eq!(format::needed(&rule(to, from, None).unwrap()).number(), 12);
+    }
+    assert!("stack:".parse::<Selector>().is_err());
+    let rule = rule("stack:shop", "any", None).unwrap();
+    let is_about = |stack| rule.is_about("c1", Some("shop_api"), &stack, std::iter::empty());
+    assert!(is_about(Stack::new(Some("Shop"))));
+    assert!(!is_about(Stack::new(Some("shop_api"))) && !is_about(Stack::None));
 }

@@ -18,7 +18,7 @@ use super::port::Port;
 use super::updates::Updates;
 use super::{MapUpdate, OwnPolicies, Tables};
 use crate::model::SubnetAlias;
-use crate::policy::Resolved;
+use crate::policy::{Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule, RuleSet, RuleSets, digest, query_for};
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Filters {
     pods: BTreeMap<u32, RuleSets>,
     /// The policies in the containers' labels, likewise.
     own: HashMap<u32, OwnPolicies>,
-    /// Those of these ports that have a container as a peer.
+    /// Those of these ports that have a container or a stack as a peer.
     naming: BTreeSet<u32>,
     /// The other networks whose policies apply to a port's clients from outside. These take the place of a pod's
     /// ingress rules.
@@ -248,9 +248,12 @@ fn describe(denied_by: Option<&str>, direction: Direction) -> String {
 }
 
 impl Filters {
-    /// The ports whose own policies may have the addresses of the container with this name.
-    pub fn ports_naming(&self, name: &str) -> impl Iterator<Item = u32> {
-        let depends = move |it: &u32| self.own.get(it).is_some_and(|own| own.depend_on(name));
+    /// The ports whose own policies have such a container or stack as their peer.
+    pub fn ports_naming(&self, is_peer: impl Fn(&Selector) -> bool) -> impl Iterator<Item = u32> {
+        let depends = move |port: &u32| {
+            let own = self.own.get(port);
+            own.is_some_and(|own| own.peers().any(&is_peer))
+        };
         self.naming.iter().copied().filter(depends)
     }
 

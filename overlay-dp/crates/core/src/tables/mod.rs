@@ -40,6 +40,7 @@ mod prefixes;
 mod read;
 mod record;
 mod services;
+mod stacks;
 mod task_list;
 mod unreachable;
 mod updates;

@@ -1,4 +1,4 @@
-//! The addresses behind containers' names, for policies that name a peer.
+//! The addresses behind the names of containers and stacks, for policies that name a peer.
 //!
 //! A name is added before its endpoint's entries, and removed after them. So the maps never forward
 //! to or from an endpoint that the rules don't know of.
@@ -9,23 +9,28 @@ use overlay_common::wire::Ip16;
 
 use super::Tables;
 use super::record::Record;
-use crate::model::Vni;
+use super::stacks::Stacks;
 use crate::model::placeholder::{self, is_placeholder};
+use crate::model::{Stack, Vni, is_same_name};
+use crate::policy::Selector;
 
-/// By network and lower-case name. An address is listed once for each endpoint that has both.
 #[derive(Debug, Default)]
-pub(super) struct Names(BTreeMap<(Vni, Box<str>), Vec<Ip16>>);
+pub(super) struct Names {
+    /// By network and lower-case name. An address is listed once for each endpoint that has both.
+    containers: BTreeMap<(Vni, Box<str>), Vec<Ip16>>,
+    pub stacks: Stacks,
+}
 
 impl Names {
     /// The addresses of the containers with this name.
     pub fn addresses(&self, vni: Vni, name: &str) -> BTreeSet<Ip16> {
-        let found = self.0.get(&key(vni, name));
+        let found = self.containers.get(&key(vni, name));
         found.into_iter().flatten().copied().collect()
     }
 
     /// The addresses of the containers whose names are unknown.
     pub fn unnamed(&self, vni: Vni) -> impl Iterator<Item = Ip16> {
-        let from = self.0.range(key(vni, placeholder::PREFIX)..);
+        let from = self.containers.range(key(vni, placeholder::PREFIX)..);
         let unnamed = from.take_while(move |((of, name), _)| *of == vni && is_placeholder(name));
         unnamed.flat_map(|(_, ips)| ips).copied()
     }
@@ -34,28 +39,34 @@ impl Names {
 impl Tables {
     /// Whether a network has policies that name a peer, and containers whose names are unknown.
     pub fn has_unnamed_peers(&self, vni: Vni) -> bool {
+        let is_container = |peer: &Selector| matches!(peer, Selector::Container(_));
         let policies = self.policies_of(vni);
-        policies.is_some_and(|it| it.has_named_peers()) && self.names.unnamed(vni).next().is_some()
+        policies.is_some_and(|policies| policies.peers().any(is_container))
+            && self.names.unnamed(vni).next().is_some()
     }
 
-    /// Adds an endpoint's addresses to its name. Call this before its claims are made.
+    /// Adds an endpoint's addresses to its name and its stack. Call this before its claims are made.
     pub(super) fn add_name(&mut self, vni: Vni, name: &str, record: &Record) {
         if record.router {
             return;
         }
-        let ips = self.names.0.entry(key(vni, name)).or_default();
+        let ips = self.names.containers.entry(key(vni, name)).or_default();
         let is_new = record.ips.iter().any(|(ip, _)| !ips.contains(ip));
         ips.reserve_exact(record.ips.len());
         ips.extend(record.ips.iter().map(|(ip, _)| *ip));
-        if is_new {
-            self.refilter_for_name(vni, name);
-        }
+        let stacks = self.names.stacks.set(vni, record, true);
+        self.refilter_for(vni, is_new.then_some(name), &stacks);
     }
 
     /// Undoes [`Tables::add_name`]. Call this after the endpoint's claims are withdrawn.
     pub(super) fn remove_name(&mut self, vni: Vni, name: &str, record: &Record) {
         let key = key(vni, name);
-        let Some(ips) = self.names.0.get_mut(&key).filter(|_| !record.router) else {
+        let Some(ips) = self
+            .names
+            .containers
+            .get_mut(&key)
+            .filter(|_| !record.router)
+        else {
             return;
         };
         for (ip, _) in &record.ips {
@@ -65,24 +76,40 @@ impl Tables {
         }
         let has_lost = record.ips.iter().any(|(ip, _)| !ips.contains(ip));
         if ips.is_empty() {
-            self.names.0.remove(&key);
+            self.names.containers.remove(&key);
         }
-        if has_lost {
-            self.refilter_for_name(vni, name);
+        let stacks = self.names.stacks.set(vni, record, false);
+        self.refilter_for(vni, has_lost.then_some(name), &stacks);
+    }
+
+    /// Updates the rules that may have this container, or one of these stacks, as their peer.
+    fn refilter_for(&mut self, vni: Vni, container: Option<&str>, stacks: &[Stack]) {
+        let is_changed = |peer: &Selector| match peer {
+            Selector::Container(peer) => {
+                container.is_some_and(|name| is_same_name(peer, name) || is_placeholder(name))
+            }
+            Selector::Stack(peer) => stacks.iter().any(|stack| stack.may_be(peer)),
+            _ => false,
+        };
+        for ifindex in self.ports_depending_on(vni, is_changed) {
+            self.refilter(ifindex);
         }
     }
 
-    fn refilter_for_name(&mut self, vni: Vni, name: &str) {
+    /// The ports of a network whose rules may have such a container or stack as their peer.
+    pub(super) fn ports_depending_on(
+        &self,
+        vni: Vni,
+        is_peer: impl Fn(&Selector) -> bool,
+    ) -> Vec<u32> {
         let Some(net) = self.nets.get(&vni.get()) else {
-            return;
+            return Vec::new();
         };
-        let ports: Vec<u32> = match net.policies.depend_on(name) {
-            true => net.ports.iter().copied().collect(),
-            false => self.filters.ports_naming(name).collect(),
-        };
-        for ifindex in ports {
-            self.refilter(ifindex);
+        if net.policies.peers().any(&is_peer) {
+            return net.ports.iter().copied().collect();
         }
+        let ports = self.filters.ports_naming(is_peer);
+        ports.filter(|port| net.ports.contains(port)).collect()
     }
 }
 

@@ -5,8 +5,7 @@ use overlay_common::policy::Direction;
 
 use super::names::Names;
 use super::port::Port;
-use crate::model::placeholder::is_placeholder;
-use crate::model::{Network, Subnet, SubnetAlias, ip_addr, is_same_name};
+use crate::model::{Network, Stack, Subnet, SubnetAlias, ip_addr};
 use crate::policy::{Applicable, DefaultAction, Policy, PolicyDirection, Resolved, Selector};
 use crate::rules::{Effect, Peer, Rule};
 
@@ -42,17 +41,16 @@ pub(super) struct PortRules {
 }
 
 impl OwnPolicies {
-    /// Whether rules may have the addresses of the container with this name.
-    pub(super) fn depend_on(&self, name: &str) -> bool {
-        depend_on(&self.policies, name) || depend_on(&self.of_image, name)
+    /// The peers of the policies.
+    pub(super) fn peers(&self) -> impl Iterator<Item = &Selector> {
+        let all = self.policies.iter().chain(&self.of_image);
+        all.map(|policy| policy.rule.peer())
     }
 
-    /// Whether a policy has a container as its peer.
+    /// Whether a policy has a container or a stack as its peer.
     pub(super) fn has_named_peers(&self) -> bool {
-        named_peers(&self.policies)
-            .chain(named_peers(&self.of_image))
-            .next()
-            .is_some()
+        self.peers()
+            .any(|peer| matches!(peer, Selector::Container(_) | Selector::Stack(_)))
     }
 }
 
@@ -62,14 +60,9 @@ impl NetPolicies {
         self.policies.is_empty() && self.default == DefaultAction::Allow
     }
 
-    /// Whether a policy has a container as its peer.
-    pub(super) fn has_named_peers(&self) -> bool {
-        named_peers(&self.policies).next().is_some()
-    }
-
-    /// Whether rules may have the addresses of the container with this name.
-    pub(super) fn depend_on(&self, name: &str) -> bool {
-        depend_on(&self.policies, name)
+    /// The peers of the policies.
+    pub(super) fn peers(&self) -> impl Iterator<Item = &Selector> {
+        self.policies.iter().map(|policy| policy.rule.peer())
     }
 
     /// The rules for one direction of a port; `None` if it is open. If a policy allows something,
@@ -100,8 +93,8 @@ impl NetPolicies {
                 .chain([&*port.name]),
         );
         let ips = Vec::from_iter(record.ips.iter().map(|(ip, _)| ip_addr(ip)));
-        let of_network =
-            Applicable::select(&self.policies, &own_names, record.service.as_deref(), &ips);
+        let (service, stack) = (record.service.as_deref(), &record.stack);
+        let of_network = Applicable::select(&self.policies, &own_names, service, stack, &ips);
         let (labels, of_image) = own.map_or_else(Default::default, |own| {
             (&own.policies[..], &own.of_image[..])
         });
@@ -130,20 +123,8 @@ impl NetPolicies {
     }
 }
 
-/// The names of the containers that are the peers of policies.
-fn named_peers(policies: &[Policy]) -> impl Iterator<Item = &str> {
-    policies.iter().filter_map(|it| match it.rule.peer() {
-        Selector::Container(name) => Some(name.as_str()),
-        _ => None,
-    })
-}
-
-fn depend_on(policies: &[Policy], name: &str) -> bool {
-    named_peers(policies).any(|peer| is_same_name(peer, name) || is_placeholder(name))
-}
-
-/// A policy's rule, with the addresses of the container that it names. A container whose name is
-/// unknown may be that one: no policy allows it by name, and each that denies by name denies it.
+/// A policy's rule, with the container or the stack that it names. A container whose name or stack is
+/// unknown may be meant: no such policy allows it, and each that denies also denies it.
 fn resolve(
     policy: &Policy,
     names: &Names,
@@ -157,6 +138,11 @@ fn resolve(
             ips.extend(names.unnamed(policy.vni));
         }
         rule.peers = ips.iter().map(|ip| ip_addr(ip).into()).collect();
+    }
+    if let Selector::Stack(name) = policy.rule.peer() {
+        let denies = rule.action.denies();
+        let is_meant = |stack: &Stack| stack.is(name) || denies && stack.may_be(name);
+        rule.peers = names.stacks.peers(policy.vni, is_meant);
     }
     if let Selector::Addresses(range) = policy.rule.peer()
         && policy.rule.direction == PolicyDirection::Ingress

@@ -7,7 +7,7 @@ use overlay_common::wire::{Ip16, ip16};
 
 use super::Error;
 use crate::backends::Health;
-use crate::model::{Endpoint, MacAddr, TaskSpec};
+use crate::model::{Endpoint, MacAddr, Stack, TaskSpec};
 use crate::policy::identity;
 
 /// The most addresses that an endpoint may have.
@@ -23,6 +23,7 @@ pub(super) struct Record {
     pub service: Option<Box<str>>,
     /// The [`identity`] of the service whose backend or VIP it is, or 0.
     pub identity: u32,
+    pub stack: Stack,
     /// Whether the endpoint is a host, not a container.
     pub router: bool,
     pub health: Health,
@@ -60,6 +61,7 @@ impl Record {
             ips: claims.into(),
             service: None,
             identity: 0,
+            stack: Stack::None,
             router: false,
             health: Health::Passing,
             swarm_vip: None,
@@ -73,6 +75,7 @@ impl Record {
         Record {
             service: endpoint.service.as_deref().map(Into::into),
             identity: endpoint.service.as_deref().map_or(0, identity),
+            stack: endpoint.stack.clone(),
             router: endpoint.router,
             health: Health::of(endpoint),
             swarm_vip: endpoint.swarm_vip.map(ip16),
@@ -85,6 +88,7 @@ impl Record {
     pub fn is_of(&self, endpoint: &Endpoint) -> bool {
         self.is(endpoint.mac, &endpoint.ips)
             && self.service.as_deref() == endpoint.service.as_deref()
+            && self.stack == endpoint.stack
             && self.router == endpoint.router
             && self.health.with_silence(false) == Health::of(endpoint)
             && self.swarm_vip == endpoint.swarm_vip.map(ip16)

@@ -1,7 +1,7 @@
 //! Which endpoints a host may have.
 
 use overlay_core::cluster_state::{LeaseRequest, MAX_ALIASES, RecordFault};
-use overlay_core::model::{Endpoint, MacAddr, Vni};
+use overlay_core::model::{Endpoint, MacAddr, Stack, Vni};
 
 use crate::{Rig, id, ip, mac, spec};
 
@@ -19,6 +19,7 @@ fn endpoint(vni: Vni, mac: MacAddr, ips: &[&str]) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 
@@ -105,6 +106,10 @@ fn names_are_names() {
         },
         Endpoint {
             aliases: vec![bad()],
+            ..good.clone()
+        },
+        Endpoint {
+            stack: Stack::Named(bad()),
             ..good.clone()
         },
         Endpoint {

@@ -282,6 +282,7 @@ fn routers_take_none_of_swarms_addresses() {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: overlay_core::model::Stack::None,
     };
     assert!(
         rig.state().check(id(1), &router).is_ok() && rig.state().check(id(2), &router).is_err()

@@ -3,7 +3,9 @@
 use overlay_core::cluster_state::{
     Command, LeaseRequest, NetworkSpec, RecordFault, Refusal, Reply, ServiceSpec,
 };
-use overlay_core::model::{Endpoint, EndpointMode, PortCount, Protocol, Service, ServicePort};
+use overlay_core::model::{
+    Endpoint, EndpointMode, PortCount, Protocol, Service, ServicePort, Stack,
+};
 
 use super::*;
 
@@ -165,6 +167,7 @@ fn a_vip_is_nobody_elses_address() {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     };
     let checked = rig.state().check(id(1), &endpoint);
     assert!(matches!(checked, Err(RecordFault::NotGranted { .. })));

@@ -19,7 +19,7 @@ use overlay_common::layout::Config;
 use overlay_common::outer::OuterV4;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::{Mac, OUTER_V4_LEN, map_v4};
-use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Subnet, Vni};
+use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Stack, Subnet, Vni};
 use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
 use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, StaticEntry, Tables};
 
@@ -179,6 +179,7 @@ pub fn endpoint(number: u32, last: u8) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

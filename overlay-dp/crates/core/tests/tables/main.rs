@@ -7,11 +7,12 @@ mod model;
 mod names;
 mod policies;
 mod services;
+mod stacks;
 mod unreachable;
 
 use std::net::IpAddr;
 
-use overlay_core::model::{Endpoint, MacAddr, Network, Vni};
+use overlay_core::model::{Endpoint, MacAddr, Network, Stack, Vni};
 use overlay_core::tables::{LocalVtep, NextHop, StaticEntry, Tables};
 
 const MTU: u32 = 1450;
@@ -72,6 +73,7 @@ fn endpoint(name: &str, number: u32, last: u8) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

@@ -51,6 +51,7 @@ fn facts() -> impl Strategy<Value = Vec<Fact>> {
             swarm_vip: None,
             assigned: None,
             task_spec: None,
+            stack: overlay_core::model::Stack::None,
         })
     };
     let gateway = (number(), 1..3_u8).prop_map(|(number, last)| Network {

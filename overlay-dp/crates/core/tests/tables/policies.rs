@@ -270,7 +270,7 @@ fn may(rules: &[PolicyRule], deny: bool, sender: usize, protocol: u8, port: u16)
         Selector::Container(name) => *name == format!("c{last}"),
         Selector::Addresses(net) => net.contains([10, 0, 0, last].into()),
         Selector::Outside => outside,
-        Selector::Dns(_) => false,
+        Selector::Dns(_) | Selector::Stack(_) => false,
     };
     let about = |rule: &&PolicyRule| is(&rule.to, RECEIVER, Some("web"), false);
     let matches = |rule: &&PolicyRule| {

@@ -26,6 +26,7 @@ fn task(number: u8, service: Option<&str>) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: overlay_core::model::Stack::None,
     }
 }
 

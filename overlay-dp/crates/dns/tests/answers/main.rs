@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
 use overlay_core::model::{
-    Endpoint, HostId, MacAddr, Network, PortCount, Protocol, Service, ServicePort, Subnet, Vni,
+    Endpoint, HostId, MacAddr, Network, PortCount, Protocol, Service, ServicePort, Stack, Subnet,
+    Vni,
 };
 use overlay_dns::{Names, Outcome, Transport};
 use proptest::prelude::*;
@@ -57,6 +58,7 @@ fn endpoint(number: u32, name: &str, ips: &[&str]) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

@@ -1,7 +1,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use overlay_core::model::{MacAddr, Vni};
+use overlay_core::model::{MacAddr, Stack, Vni};
 use overlay_core::multicast::Group;
 use proptest::prelude::*;
 
@@ -29,6 +29,7 @@ fn endpoint(n: u8) -> Endpoint {
         swarm_vip: None,
         assigned: None,
         task_spec: None,
+        stack: Stack::None,
     }
 }
 

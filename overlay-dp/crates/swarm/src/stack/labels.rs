@@ -20,6 +20,8 @@ pub struct Member<'a> {
     pub service: &'a Service,
     /// The name by which policies know it.
     pub name: String,
+    /// The name of its stack or project.
+    pub stack: &'a str,
     /// Each names its network by the key in the file.
     pub policies: Vec<LabelPolicy>,
 }
@@ -29,6 +31,7 @@ impl Member<'_> {
     pub fn matches(&self, peer: &Selector) -> bool {
         match peer {
             Selector::Service(name) => is_same_name(name, &self.name),
+            Selector::Stack(name) => is_same_name(name, self.stack),
             Selector::Container(name) => self
                 .service
                 .container_name
@@ -37,6 +40,13 @@ impl Member<'_> {
             _ => *peer == Selector::Any,
         }
     }
+}
+
+/// Whether a service has a name that this stack would give it. For one outside the file, that is all that the
+/// check knows.
+pub fn has_prefix(service: &str, stack: &str) -> bool {
+    let [service, stack] = [service, stack].map(str::to_ascii_lowercase);
+    unqualified(Some(&stack), &service).is_some()
 }
 
 /// Returns the services with their valid policies.
@@ -67,7 +77,7 @@ pub fn parse<'a>(stack: &'a Stack, report: &mut Report) -> Vec<Member<'a>> {
 }
 
 fn parse_service<'a>(
-    stack: &Stack,
+    stack: &'a Stack,
     key: &'a str,
     service: &'a Service,
     report: &mut Report,
@@ -174,6 +184,7 @@ fn parse_service<'a>(
             .filter(|_| !has_driver(SWARM_DRIVER))
             .cloned()
             .unwrap_or_else(|| qualified(prefix, key)),
+        stack: prefix,
         policies,
     }
 }
@@ -233,12 +244,25 @@ fn resolve_network(
     Ok(policy)
 }
 
-/// Describes a peer that is a service neither of this file nor of the swarm. It may be deployed later.
+/// Describes a service or stack that is neither in this file nor in the swarm. It may be deployed later.
 fn unknown_foreign_peer(
     stack: &Stack,
     members: &[Member<'_>],
     policy: &LabelPolicy,
 ) -> Option<String> {
+    if let Selector::Stack(name) = policy.rule.peer() {
+        if stack.name.is_none() {
+            return Some(format!(
+                "this check assumes that the file isn't stack '{name}': give it the stack's name"
+            ));
+        }
+        let mut deployed = stack.swarm_services.as_ref()?.keys();
+        let exists =
+            is_same_name(name, stack.prefix()) || deployed.any(|service| has_prefix(service, name));
+        return (!exists).then(|| {
+            format!("Swarm has no stack '{name}': check the name with 'docker stack ls'")
+        });
+    }
     let peer @ Selector::Service(name) = policy.rule.peer() else {
         return None;
     };

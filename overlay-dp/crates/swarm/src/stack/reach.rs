@@ -11,7 +11,7 @@ use serde::{Serialize, Serializer};
 
 use super::file::Stack;
 use super::filter::Filter;
-use super::labels::Member;
+use super::labels::{Member, has_prefix};
 use super::outside::{outside_warnings, with_outside};
 
 /// Connections that the policies allow.
@@ -166,16 +166,16 @@ impl Side {
         stack: &Stack,
         warnings: &mut Vec<String>,
     ) -> Side {
-        let (others, mut is_uncertain) = filter.with_container(|_| false);
+        let is_own_stack = |peer: &Selector| matches!(peer, Selector::Stack(name) if is_same_name(name, stack.prefix()));
+        let (others, mut is_uncertain) = filter.with_container(is_own_stack);
         let mut side = Side {
             named: BTreeMap::new(),
             invited: BTreeSet::new(),
             others,
         };
-        for policy in filter
-            .enforced()
-            .filter(|policy| is_container(policy.rule.peer()))
-        {
+        for policy in filter.enforced().filter(|policy| {
+            policy.rule.peer().names_containers() && !is_own_stack(policy.rule.peer())
+        }) {
             for (index, member) in members
                 .iter()
                 .enumerate()
@@ -221,19 +221,25 @@ impl Side {
     }
 }
 
-fn is_container(peer: &Selector) -> bool {
-    matches!(peer, Selector::Service(_) | Selector::Container(_))
+/// Whether a policy's peer includes all of a peer outside the file.
+fn includes(named: &Selector, peer: &Selector) -> bool {
+    match (named, peer) {
+        (Selector::Stack(stack), Selector::Service(service)) => has_prefix(service, stack),
+        (Selector::Stack(one), Selector::Stack(other))
+        | (Selector::Service(one), Selector::Service(other))
+        | (Selector::Container(one), Selector::Container(other)) => is_same_name(one, other),
+        _ => false,
+    }
 }
 
 /// The service's networks that a peer outside the file is on. While it is on none of them, it may still join any.
 fn networks_with<'a>(stack: &Stack, own: &'a Member<'_>, peer: &Selector) -> Vec<&'a String> {
-    let mut deployed = stack.swarm_services.iter().flatten();
-    let theirs = deployed
-        .find(|(name, _)| matches!(peer, Selector::Service(wanted) if is_same_name(name, wanted)));
+    let deployed = stack.swarm_services.iter().flatten();
+    let theirs = deployed.filter(|(name, _)| includes(peer, &Selector::Service((*name).clone())));
     let is_shared = |key: &&String| {
-        let both = stack.networks.get(*key).zip(theirs);
-        both.is_some_and(|(network, (_, names))| {
-            names.contains(&network.full_name(stack.prefix(), key))
+        stack.networks.get(*key).is_some_and(|network| {
+            let name = network.full_name(stack.prefix(), key);
+            theirs.clone().any(|(_, networks)| networks.contains(&name))
         })
     };
     let (shared, others): (Vec<_>, Vec<_>) = own.service.networks.iter().partition(is_shared);
@@ -270,12 +276,12 @@ fn with_foreign_peers(
             .filter(|peer| !is_in_file(peer))
             .chain([&Selector::Outside]),
     ) {
-        let found = if is_container(peer) {
+        let found = if peer.names_containers() {
             let on = |key: &String| {
                 (
                     Some(key.clone()),
                     Filter::new(stack, own, key, direction)
-                        .with_container(|named| named == peer)
+                        .with_container(|named| includes(named, peer))
                         .0,
                 )
             };

@@ -382,3 +382,45 @@ fn a_changed_network_gets_the_command_that_applies_the_change() {
         ["option encrypted"]
     );
 }
+
+#[test]
+fn a_stack_stands_for_all_its_services() {
+    let file = r#"
+services:
+  api:
+  job:
+  db:
+    labels:
+      overlay-dp.policy.own: --from stack:Shop --port 5432/tcp
+      overlay-dp.policy.no-job: --from service:job --action deny
+      overlay-dp.policy.edge: --from stack:edge --port 80/tcp
+      overlay-dp.policy.proxy: --from service:/edge_proxy --port 443/tcp
+      overlay-dp.policy.quiet: --egress --to stack:shop --action deny
+networks:
+  default: {driver: "overlay-dp:swarm"}
+"#;
+    let text = checked(file.as_bytes());
+    let lines = text.lines();
+    let about_db = Vec::from_iter(lines.filter(|line| line.contains("db")));
+    let expected = [
+        "api -> db on default: tcp 5432",
+        "service:/edge_proxy -> db on default: tcp 80,443",
+        "stack:edge -> db on default: tcp 80",
+        "db -> outside: anything",
+    ];
+    assert_eq!(about_db, expected, "{text}");
+
+    let mut stack = load(file.as_bytes()).unwrap();
+    let warns = |stack: &Stack, words| {
+        let mut report = Report::default();
+        check_file(stack, &mut report);
+        report.to_string().contains(words)
+    };
+    for (deployed, is_missing) in [("edge_proxy", false), ("edges_proxy", true)] {
+        stack.swarm_services = Some([(deployed.to_owned(), [].into())].into());
+        assert_eq!(warns(&stack, "no stack 'edge'"), is_missing);
+        assert!(!warns(&stack, "no stack 'Shop'"));
+    }
+    stack.name = None;
+    assert!(warns(&stack, "isn't stack 'Shop'"));
+}
