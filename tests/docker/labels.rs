@@ -59,6 +59,8 @@ pub fn labels_apply_from_the_first_packet([one, two]: &[Dockerd; 2]) -> Result<(
         ("api", "--egress --to service:db", true),
         ("api", "--egress --to service:cache", false),
         ("job", "--egress --to service:db", false),
+        ("api", "--egress --to stack:shop", true),
+        ("api", "--egress --to stack:shop_db", false),
     ] {
         let done = run(one, (service, "--rm"), policy, &ping)?;
         ensure!(!done.stdout.is_empty(), "ping has not run: {done:?}");

@@ -1,12 +1,16 @@
 //! Docker's networks and containers outlive an upgrade from the release.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use overlay_lab::{Dockerd, released, wait_until};
+use overlay_lab::{Dockerd, IMAGE, NO_REPLY, released, wait_until};
 
 use super::BIN;
 use super::bed::{Bed, DRIVERS, SOON, args, ip, pings, with_dockers_of};
+
+/// The labels by which Compose puts a container into the project `shop`.
+const IN_SHOP: &str = "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1";
 
 #[test]
 fn containers_of_the_release_go_on() {
@@ -29,7 +33,7 @@ fn containers_of_the_release_go_on() {
         one.run("test.1", "--network uber-net --network-alias first")?;
         two.run(
             "test.2",
-            "--network uber-net --label overlay-dp.service=web",
+            &format!("--network uber-net --label overlay-dp.service=web {IN_SHOP}"),
         )?;
         all_by_name(one, two)?;
         let addresses = [
@@ -43,6 +47,7 @@ fn containers_of_the_release_go_on() {
             lab.host(number).install(Path::new(BIN));
             agents.push(lab.start_agent(number, &args(lab, number))?);
             all_by_name(one, two)?;
+            stacks_are_known(one, addresses[1], number == 2)?;
             let docker = if number == 1 { &*one } else { &*two };
             // A restart may change it: a host returns its addresses when its last container stops.
             ensure!(addresses[number - 1] == ip(docker, &format!("test.{number}"), "uber-net")?);
@@ -64,6 +69,19 @@ fn containers_of_the_release_go_on() {
             networks.is_ok_and(|networks| !networks.to_string().contains("uber-net"))
         })
     });
+}
+
+/// A container in `shop` is only admitted once its host tells its stack. Until then, it may be in any.
+fn stacks_are_known(docker: &Dockerd, peer: IpAddr, is_upgraded: bool) -> Result<()> {
+    for policy in ["--to stack:shop", "--to stack:other --action deny"] {
+        let label = format!("overlay-dp.policy.p=--egress {policy}");
+        let ping = [&label, IMAGE, "ping", "-c1", "-W1", &peer.to_string()];
+        let run = docker.start_docker("run --rm --network uber-net -l", &ping)?;
+        let done = run.finish(3 * SOON)?;
+        let code = if is_upgraded { 0 } else { NO_REPLY };
+        ensure!(done.status.code() == Some(code), "{policy}: {done:?}");
+    }
+    Ok(())
 }
 
 fn all_by_name(one: &Dockerd, two: &Dockerd) -> Result<()> {

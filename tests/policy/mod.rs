@@ -7,6 +7,7 @@
 mod audit;
 mod domains;
 mod older;
+mod reuse;
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

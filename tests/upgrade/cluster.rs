@@ -187,7 +187,8 @@ fn has_features_of_format_9(host: &Host) -> Result<()> {
     })
 }
 
-fn replace(cluster: &mut Cluster, number: usize, bin: &Path) -> Result<()> {
+/// Stops a host's agent if it runs, and starts another binary's.
+pub fn replace(cluster: &mut Cluster, number: usize, bin: &Path) -> Result<()> {
     if let Some(agent) = cluster.take(number) {
         let status = agent.stop()?;
         ensure!(status.success(), "host{number}: {status}");

@@ -10,6 +10,7 @@
 //! layout: which is made by giving what an agent has left another version's name.
 
 mod cluster;
+mod format;
 mod idle;
 mod nat;
 mod offered;

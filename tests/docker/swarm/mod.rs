@@ -43,6 +43,7 @@ fn the_swarm_tutorial() {
         bed.outside.with_ipv6(bed.lab)?;
         ipv6_option::only_published_ports_change(bed)?;
         stack::policies_are_adopted(bed)?;
+        stack::peers::a_stack_is_admitted_as_a_whole(bed)?;
         a_small_network(bed)?;
         parity::a_hung_daemon(bed)?;
         parity::a_network_with_options_is_replaced(bed)?;

@@ -3,6 +3,7 @@
 mod closed;
 mod forgery;
 mod mesh;
+pub mod peers;
 
 use anyhow::{Result, ensure};
 use overlay_lab::{Dockerd, NameServer};

@@ -266,7 +266,7 @@ pub struct ContainerAdd {
     pub resolv_conf: bool,
     /// The address it wants; the next free one when absent.
     pub ip: Option<IpAddr>,
-    /// The MAC it wants; 02:42 and the IPv4 address when absent.
+    /// The MAC it wants; two bytes, usually 02:42, and the IPv4 address when absent.
     pub mac: Option<MacAddr>,
     /// The interface inside.
     pub ifname: String,

@@ -42,7 +42,7 @@ pub struct AddArgs {
     /// IP address [default: the next free one]
     #[arg(long)]
     ip: Option<IpAddr>,
-    /// MAC address [default: 02:42, followed by the IPv4 address]
+    /// MAC address [default: two bytes, usually 02:42, followed by the IPv4 address]
     #[arg(long, value_name = "MAC")]
     mac_address: Option<MacAddr>,
     /// Name of the interface inside the container

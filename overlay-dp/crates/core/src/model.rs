@@ -40,6 +40,9 @@ pub use stack::Stack;
 pub use swarm::{FormerPorts, INGRESS_LABEL, Ingress, SWARM_LABEL, SwarmService};
 pub use task_spec::TaskSpec;
 
+/// The bits that are set in the first octet of each [`Network::alternative_mac`].
+const ALTERNATIVE_MAC: u8 = 0x82;
+
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
@@ -239,6 +242,20 @@ impl Network {
     pub fn offset_of_mac(&self, mac: MacAddr) -> Option<u32> {
         let offset = self.any_offset_of_mac(mac)?;
         (self.usable().contains(offset) || self.is_swarm_router(offset)).then_some(offset)
+    }
+
+    /// One of 8192 other MACs for the addresses at `offset`. It ends like [`Network::mac_at`], and begins with
+    /// the low 13 bits of `serial`, in a locally administered range that people rarely choose from.
+    pub fn alternative_mac(&self, offset: u32, serial: u16) -> MacAddr {
+        let ([high, low], [_, _, a, b, c, d]) = (serial.to_be_bytes(), self.mac_at(offset).0);
+        MacAddr([ALTERNATIVE_MAC | high << 2, low, a, b, c, d])
+    }
+
+    /// The inverse of [`Network::alternative_mac`]. The offset may be beyond the subnet.
+    pub fn offset_of_alternative_mac(&self, mac: MacAddr) -> Option<u32> {
+        let [first, _, a, b, c, d] = mac.0;
+        let offset = self.any_offset_of_mac(MacAddr([0x02, 0x42, a, b, c, d]))?;
+        (first & ALTERNATIVE_MAC == ALTERNATIVE_MAC && mac.is_unicast()).then_some(offset)
     }
 
     fn any_offset_of_mac(&self, mac: MacAddr) -> Option<u32> {

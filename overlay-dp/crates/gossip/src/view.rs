@@ -227,6 +227,18 @@ impl ClusterView {
         partial.map(|(id, _)| id).collect()
     }
 
+    /// Whether another host in a network may be missing this one's changes: its agent is down, is still starting,
+    /// or is neither watched from here nor reported by the reflector.
+    pub fn may_have_lagging_host(&self, vni: Vni) -> bool {
+        let may_lag = |host: HostId| {
+            let log = self.peers.get(&host).and_then(|peer| peer.logs.get(&vni));
+            let heard = log.filter(|log| log.have() != Position::default());
+            !self.is_up(host) || !heard.map_or(self.is_neighbour(host), PeerLog::is_complete)
+        };
+        let mut hosts = self.state.participants(vni).into_iter();
+        hosts.any(|host| host != self.me && may_lag(host))
+    }
+
     /// The other hosts' logs of a network of interest. What a manager only keeps to reflect it is
     /// not in its agent's tables, and must not get there.
     fn logs(&self, vni: Vni) -> impl Iterator<Item = (HostId, &PeerLog)> {

@@ -6,9 +6,10 @@
 
 mod floating;
 mod lease;
+mod mac;
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ pub struct AddressRequest {
     pub name: String,
     /// An address of either family. The next free one if absent.
     pub ip: Option<IpAddr>,
-    /// The MAC address. 02:42 and the IPv4 address if absent.
+    /// The MAC address. It is derived from the address if absent.
     pub mac: Option<MacAddr>,
     /// Whether it is a router, which gets [no container's address](Leases::take_last).
     pub last: bool,
@@ -83,6 +84,10 @@ struct State {
     leases: Leases,
     /// Every endpoint's address. `None` while it is being assigned, or if it isn't known.
     names: HashMap<Key, Option<HeldAddress>>,
+    /// When offsets were freed lately, oldest first.
+    freed: VecDeque<(Instant, (Vni, u32))>,
+    /// The number of the latest alternative MAC. It starts at random, because earlier agents have used some.
+    mac_serial: u16,
     /// How often [`Addresses::tidy`] was called.
     asked: u64,
     /// Up to which value of `asked` the task has done its work.
@@ -134,6 +139,8 @@ impl Addresses {
             state: Mutex::new(State {
                 leases,
                 names: HashMap::new(),
+                freed: VecDeque::new(),
+                mac_serial: rand::random(),
                 asked: 1,
                 done: 0,
             }),
@@ -273,7 +280,8 @@ impl Addresses {
             && let Some(offset) =
                 self.with(&mut |leases, state, me| leases.take_unleased(state, me, vni, ip))
         {
-            return Ok(HeldAddress { offset, mac: None });
+            let mac = self.take_alternative_mac(&request.network, offset);
+            return Ok(HeldAddress { offset, mac });
         }
         let take = |leases: &mut Leases, state: &ClusterState, me| match request.last {
             true => leases.take_last(state, me, vni),
@@ -290,7 +298,7 @@ impl Addresses {
                 .state(|state| leases.gave_up(state, vni, request.ip));
         })?;
         let own = |mac: &MacAddr| request.network.mac_at(offset) != *mac;
-        let mac = request.mac.filter(own);
+        let mut mac = request.mac.filter(own);
         if let Some(mac) = mac {
             let take = |leases: &mut Leases, state: &ClusterState, me| {
                 leases.take_mac(state, me, vni, mac)
@@ -300,6 +308,8 @@ impl Addresses {
                 leases.gave_up_mac(vni, mac);
                 leases.free(vni, offset);
             })?;
+        } else if request.mac.is_none() {
+            mac = self.take_alternative_mac(&request.network, offset);
         }
         Ok(HeldAddress { offset, mac })
     }
@@ -381,6 +391,8 @@ impl Addresses {
         let mut state = self.state.lock();
         if let Some(Some(held)) = state.names.remove(&(vni, name.to_owned())) {
             state.leases.free(vni, held.offset);
+            state.expire_freed();
+            state.freed.push_back((Instant::now(), (vni, held.offset)));
             if let Some(mac) = held.mac {
                 state.leases.free_mac(vni, mac);
             }

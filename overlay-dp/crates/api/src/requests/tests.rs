@@ -168,7 +168,7 @@ fn the_entries_of_the_previous_release_are_frozen() {
     });
     assert_eq!(
         (Release::OLDEST, entries.count(), checksum),
-        (Release(0, 8, 0), 277, 1_649_561_174),
+        (Release(0, 8, 0), 279, 3_179_927_825),
         "that release's entries keep their names, and its agent refuses a new field even with its default \
          value, so give the field `skip_serializing_if` before you count it here"
     );

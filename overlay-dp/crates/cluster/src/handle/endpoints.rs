@@ -121,6 +121,13 @@ impl Cluster {
         self.parts.replica.view(|view| view.incomplete(vni))
     }
 
+    /// Whether another host in a network may still know endpoints that this one has withdrawn.
+    pub fn may_have_lagging_host(&self, vni: Vni) -> bool {
+        self.parts
+            .replica
+            .view(|view| view.may_have_lagging_host(vni))
+    }
+
     /// The endpoints in a network on all hosts, including this one, whether or not the network is
     /// attached here. Waits up to a second for hosts to answer, and leaves out those that don't.
     pub async fn look_up(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {

@@ -122,8 +122,13 @@ impl ClusterState {
         }
 
         let mac = endpoint.mac;
-        let claimed = self.claim(vni, mac).is_some_and(|claim| claim.host == host);
-        if mac == network.gateway_mac() || (mac != network.mac_at(offset) && !claimed) {
+        let alternative = network.offset_of_alternative_mac(mac);
+        let is_derived = mac == network.mac_at(offset) || alternative == Some(offset);
+        // The alternatives of an address go with its lease, so no other host may claim them.
+        let owner = alternative.and_then(|offset| self.owner(vni, offset));
+        let claimed = self.claim(vni, mac).is_some_and(|claim| claim.host == host)
+            && owner.is_none_or(|owner| owner == host);
+        if mac == network.gateway_mac() || !(is_derived || claimed) {
             return Err(RecordFault::Mac(mac));
         }
         Ok(())

@@ -23,11 +23,9 @@ impl<'a> Applicable<'a> {
         ips: &[IpAddr],
     ) -> impl Iterator<Item = &'a Policy> {
         policies.into_iter().filter(move |policy| {
-            names.iter().any(|name| {
-                policy
-                    .rule
-                    .is_about(name, service, stack, ips.iter().copied())
-            })
+            let (rule, ips) = (&policy.rule, ips.iter().copied());
+            let is_about = |name: &&str| rule.is_about(name, service, stack, ips.clone());
+            names.iter().any(is_about)
         })
     }
 

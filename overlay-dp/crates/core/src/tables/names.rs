@@ -60,13 +60,8 @@ impl Tables {
 
     /// Undoes [`Tables::add_name`]. Call this after the endpoint's claims are withdrawn.
     pub(super) fn remove_name(&mut self, vni: Vni, name: &str, record: &Record) {
-        let key = key(vni, name);
-        let Some(ips) = self
-            .names
-            .containers
-            .get_mut(&key)
-            .filter(|_| !record.router)
-        else {
+        let (key, containers) = (key(vni, name), &mut self.names.containers);
+        let Some(ips) = containers.get_mut(&key).filter(|_| !record.router) else {
             return;
         };
         for (ip, _) in &record.ips {
@@ -76,7 +71,7 @@ impl Tables {
         }
         let has_lost = record.ips.iter().any(|(ip, _)| !ips.contains(ip));
         if ips.is_empty() {
-            self.names.containers.remove(&key);
+            containers.remove(&key);
         }
         let stacks = self.names.stacks.set(vni, record, false);
         self.refilter_for(vni, has_lost.then_some(name), &stacks);

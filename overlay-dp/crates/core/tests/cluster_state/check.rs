@@ -1,5 +1,7 @@
 //! Which endpoints a host may have.
 
+use std::collections::BTreeSet;
+
 use overlay_core::cluster_state::{LeaseRequest, MAX_ALIASES, RecordFault};
 use overlay_core::model::{Endpoint, MacAddr, Stack, Vni};
 
@@ -88,6 +90,30 @@ fn an_endpoint_has_what_is_granted_to_its_host() {
     assert_eq!(check(7, &endpoint(vni, own, &all)), Err(F::NoHost(id(7))));
     let nowhere = endpoint(crate::vni(9), own, &all);
     assert_eq!(check(1, &nowhere), Err(F::NoVni(crate::vni(9))));
+}
+
+#[test]
+fn the_alternative_macs_of_an_address_go_with_its_lease() {
+    let mut rig = Rig::new(2);
+    let network = rig.create(spec("a", &["10.0.0.0/24"])).unwrap();
+    let vni = network.vni;
+    for host in [1, 2] {
+        rig.ask(host, vni, LeaseRequest::Addresses(1)).unwrap();
+    }
+    let all = BTreeSet::from_iter((0..8192).map(|serial| network.alternative_mac(2, serial)));
+    assert!(all.len() == 8192 && !all.contains(&network.mac_at(2)));
+    for mac in all {
+        assert!(mac.is_unicast());
+        let own = endpoint(vni, mac, &["10.0.0.2"]);
+        assert_eq!(rig.state().check(id(1), &own), Ok(()));
+    }
+    let taken = network.alternative_mac(2, 7);
+    rig.ask_mac(2, vni, &taken.to_string()).unwrap();
+    let other = endpoint(vni, taken, &["10.0.0.3"]);
+    assert_eq!(
+        rig.state().check(id(2), &other),
+        Err(RecordFault::Mac(taken))
+    );
 }
 
 #[test]

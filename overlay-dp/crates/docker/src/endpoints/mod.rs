@@ -75,10 +75,9 @@ impl Endpoints {
         let ips = given
             .map(|text| address(text))
             .collect::<Result<Vec<_>>>()?;
-        let offset = self.offset_of(&network, &ips)?;
-        let derived = network.mac_at(offset);
+        let (offset, default_mac) = self.held_address(&network, &ips)?;
         let mac: MacAddr = match wanted.mac_address.as_str() {
-            "" => derived,
+            "" => default_mac,
             text => text.parse()?,
         };
         ensure!(
@@ -113,7 +112,7 @@ impl Endpoints {
                 other.mac
             ),
             (None, None) => {
-                if mac != derived {
+                if mac != default_mac {
                     self.take_mac(&network, offset, mac).await?;
                 }
                 let floating = self
@@ -142,8 +141,9 @@ impl Endpoints {
         })
     }
 
-    /// The offset that the addresses share. They must have been assigned by this driver's IPAM.
-    fn offset_of(&self, network: &Network, ips: &[IpAddr]) -> Result<u32> {
+    /// The offset that the addresses share, and the MAC that goes with it. They must have been assigned by this
+    /// driver's IPAM.
+    fn held_address(&self, network: &Network, ips: &[IpAddr]) -> Result<(u32, MacAddr)> {
         let mut offsets = ips.iter().map(|ip| {
             let offset = network.offset_of(*ip);
             offset.with_context(|| format!("{ip} is not an address of '{}'", network.name))
@@ -161,12 +161,13 @@ impl Endpoints {
                     .map_or("omit --ip6".to_owned(), |ip| format!("--ip6 {ip}")),
             );
         }
-        let held = self.store.read(|records| {
-            let held = records.held.get(&network.name);
-            held.is_some_and(|held| held.contains_key(&first))
+        let mac = self.store.read(|records| {
+            let held = records.held.get(&network.name)?.get(&first)?;
+            Some(held.mac.unwrap_or(network.mac_at(first)))
         });
-        ensure!(held, "{} was not assigned by this driver's IPAM", ips[0]);
-        Ok(first)
+        let mac =
+            mac.with_context(|| format!("{} was not assigned by this driver's IPAM", ips[0]))?;
+        Ok((first, mac))
     }
 
     async fn take_mac(&self, network: &Network, offset: u32, mac: MacAddr) -> Result<()> {

@@ -165,6 +165,7 @@ impl Ipam {
             let offset = given.ips.iter().find_map(|ip| network.offset_of(*ip));
             let offset = offset.context("the assigned address is outside the network's subnets")?;
             let ip = address(network, offset, v4)?;
+            held.mac = Some(given.mac).filter(|mac| *mac != network.mac_at(offset));
             self.store.change(|records| {
                 let of_network = records.held.entry(network.name.clone()).or_default();
                 of_network.insert(offset, held);

@@ -404,3 +404,26 @@ fn other_networks_need_a_lease_whatever_an_endpoint_says() {
     };
     assert!(world.view.state().check(THIRD, &forged).is_err());
 }
+
+#[test]
+fn a_host_of_the_network_may_lag_while_it_is_down_or_starting() {
+    let mut world = World::new();
+    let net = world.network("net");
+    for host in [ME, PEER] {
+        world.grant(host, net.vni, 1);
+    }
+    world.hear();
+    world.view.up(PEER);
+    world.view.down(THIRD, world.now);
+    assert!(!world.view.may_have_lagging_host(net.vni));
+    world.view.down(PEER, world.now);
+    assert!(world.view.may_have_lagging_host(net.vni));
+
+    world.attach(&[&net]);
+    world.view.up(PEER);
+    let nothing = (Vec::new(), None);
+    world.view.snapshot(PEER, net.vni, at(2, 0), false, nothing);
+    assert!(world.view.may_have_lagging_host(net.vni));
+    world.snapshot(PEER, net.vni, at(2, 1), &[]);
+    assert!(!world.view.may_have_lagging_host(net.vni));
+}

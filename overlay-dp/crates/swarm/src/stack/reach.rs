@@ -166,16 +166,16 @@ impl Side {
         stack: &Stack,
         warnings: &mut Vec<String>,
     ) -> Side {
-        let is_own_stack = |peer: &Selector| matches!(peer, Selector::Stack(name) if is_same_name(name, stack.prefix()));
+        let own_stack = Selector::Stack(stack.prefix().to_owned());
+        let is_own_stack = |peer: &Selector| includes(peer, &own_stack);
         let (others, mut is_uncertain) = filter.with_container(is_own_stack);
         let mut side = Side {
             named: BTreeMap::new(),
             invited: BTreeSet::new(),
             others,
         };
-        for policy in filter.enforced().filter(|policy| {
-            policy.rule.peer().names_containers() && !is_own_stack(policy.rule.peer())
-        }) {
+        let names_some = |peer: &Selector| peer.names_containers() && !is_own_stack(peer);
+        for policy in filter.enforced().filter(|one| names_some(one.rule.peer())) {
             for (index, member) in members
                 .iter()
                 .enumerate()
@@ -221,7 +221,7 @@ impl Side {
     }
 }
 
-/// Whether a policy's peer includes all of a peer outside the file.
+/// Whether a policy's peer includes all of another. Services outside the file are only known by their names.
 fn includes(named: &Selector, peer: &Selector) -> bool {
     match (named, peer) {
         (Selector::Stack(stack), Selector::Service(service)) => has_prefix(service, stack),
