@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [advisories, chaos, swarm-chaos, migrations, reference, losses, fuzz, image, minimal-kernel,
+        tier: [advisories, chaos, swarm-chaos, migrations, policies, reference, losses, fuzz, image, minimal-kernel,
           machines-small-buffers, machines-upgrade, machines-swarm, machines-install, arm64, dist]
     timeout-minutes: 240
     runs-on: ubuntu-24.04

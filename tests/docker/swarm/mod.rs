@@ -17,6 +17,7 @@ mod parity;
 mod plain_migration;
 mod production;
 mod quick_start;
+mod reachability;
 mod reference;
 mod release;
 mod services;

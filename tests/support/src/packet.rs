@@ -42,20 +42,25 @@ impl PacketSocket {
     /// # Errors
     /// Returns an error if the kernel refuses it, for example because it is too long for the interface.
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
-        loop {
-            // SAFETY: pointer and length are of `frame`, which outlives the call.
-            let sent =
-                unsafe { libc::send(self.0.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0) };
-            let error = match usize::try_from(sent) {
-                Ok(len) if len == frame.len() => return Ok(()),
-                Ok(_) => return Err(io::ErrorKind::WriteZero.into()),
-                Err(_) => io::Error::last_os_error(),
-            };
-            // The interface's queue is full. Retry, so that a flood is as fast as the queue drains.
-            if error.raw_os_error() != Some(libc::ENOBUFS) {
-                return Err(error);
-            }
+        // Retry, so that a flood is as fast as the queue drains.
+        while !self.try_send(frame)? {
             std::thread::yield_now();
+        }
+        Ok(())
+    }
+
+    /// Same as [`PacketSocket::send`], but returns false if the interface drops the frame, as when its queue is full.
+    ///
+    /// # Errors
+    /// Same as [`PacketSocket::send`].
+    pub fn try_send(&self, frame: &[u8]) -> io::Result<bool> {
+        // SAFETY: pointer and length are of `frame`, which outlives the call.
+        let sent = unsafe { libc::send(self.0.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0) };
+        match usize::try_from(sent).map_err(|_| io::Error::last_os_error()) {
+            Ok(len) if len == frame.len() => Ok(true),
+            Ok(_) => Err(io::ErrorKind::WriteZero.into()),
+            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 

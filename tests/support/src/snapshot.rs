@@ -52,6 +52,15 @@ impl Lab {
 }
 
 impl Snapshot {
+    /// The part of it in a subdirectory.
+    #[must_use]
+    pub fn of(self, subdirectory: &str) -> Snapshot {
+        Snapshot {
+            copy: self.copy.join(subdirectory),
+            original: self.original.join(subdirectory),
+        }
+    }
+
     /// Replaces the host's state directory with this copy, which can be used again. The host's agent
     /// must not be running. For a machine that boots from the snapshot, call [`Lab::power_off`] first.
     ///

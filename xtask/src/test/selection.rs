@@ -70,6 +70,7 @@ pub const SLOW: &[&str] = &[
     "docker::swarm::lifetime::",
     "docker::swarm::migration::a_",
     "docker::swarm::plain_migration::",
+    "docker::swarm::reachability::",
     "docker::swarm::reference::names_",
     "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
     "docker::swarm::the_swarm_tutorial_with_",

@@ -81,6 +81,7 @@ pub const EXPLORE: &[Stage] = &[&[&[
     explored("chaos", &[Tests(alone(&["chaos::"], CHAOS))]),
     explored("swarm-chaos", &[Tests(alone(SWARM_CHAOS, CHAOS))]),
     explored("migrations", &[Tests(MIGRATIONS)]),
+    explored("policies", &[Tests(POLICIES)]),
     explored("reference", &[Tests(REFERENCE)]),
     // Only the manual's table needs the range of three runs.
     explored(
@@ -114,6 +115,14 @@ const MIGRATIONS: TestRun = alone(
         ("OVERLAY_DP_FIRST_SEED", "{seed}"),
         ("OVERLAY_DP_SEEDS", "100"),
         ("OVERLAY_DP_NODES", "3"),
+    ],
+);
+
+const POLICIES: TestRun = alone(
+    &["docker::swarm::reachability::"],
+    &[
+        ("OVERLAY_DP_FIRST_SEED", "{seed}"),
+        ("OVERLAY_DP_SEEDS", "100"),
     ],
 );
 

@@ -21,7 +21,7 @@
 
 mod command;
 mod generate;
-mod observe;
+pub(super) mod observe;
 mod round;
 mod rules;
 mod stack;

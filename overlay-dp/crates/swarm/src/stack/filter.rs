@@ -17,6 +17,14 @@ use super::labels::Member;
 /// The ranges from which subnets are chosen. The first is the default.
 const POOLS: [&str; 3] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"];
 
+/// A network's subnet, or else the ranges in which it may be.
+pub fn possible_subnets(subnet: Option<IpNetwork>) -> Vec<IpNetwork> {
+    subnet.map_or_else(
+        || POOLS.iter().filter_map(|pool| pool.parse().ok()).collect(),
+        |subnet| vec![subnet],
+    )
+}
+
 /// One direction of a service on a network.
 pub struct Filter {
     policies: Vec<Policy>,
@@ -73,10 +81,7 @@ impl Filter {
                 .into_iter()
                 .map(|ip| Traffic::admitted(&rules, &query_for(ip, Some(stand_in))))
         };
-        let subnets = self.subnet.map_or_else(
-            || POOLS.iter().filter_map(|pool| pool.parse().ok()).collect(),
-            |subnet| vec![subnet],
-        );
+        let subnets = possible_subnets(self.subnet);
         let most = subnets
             .iter()
             .take(1)

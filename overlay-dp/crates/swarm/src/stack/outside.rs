@@ -1,12 +1,12 @@
 //! Works out which networks' policies a service's traffic with the outside passes.
 
-use overlay_core::model::INGRESS_LABEL;
+use overlay_core::model::{INGRESS_LABEL, covers};
 use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
 use overlay_core::policy::{PolicyProtocol, Selector};
 use overlay_core::rules::Traffic;
 
 use super::file::Stack;
-use super::filter::Filter;
+use super::filter::{Filter, possible_subnets};
 use super::labels::Member;
 use super::ports::has_our_ingress;
 
@@ -36,11 +36,7 @@ pub fn with_outside(
             .is_some_and(|network| !network.is_internal)
     };
     let mut keys = Vec::from_iter(service.networks.iter().filter(is_open));
-    if keys.is_empty()
-        && direction == Egress
-        && peer.addresses().is_none()
-        && service.network_mode.is_none()
-    {
+    if direction == Egress && !has_route(stack, member, peer) {
         return Traffic::default();
     }
     if keys.iter().all(|key| !stack.networks[*key].is_ours()) && has_wide_label(member, direction) {
@@ -50,6 +46,18 @@ pub fn with_outside(
         .iter()
         .map(|key| Filter::new(stack, member, key, direction));
     traffic.and(&Filter::with_outside(&Vec::from_iter(filters), peer))
+}
+
+/// Whether a service can send to a peer at all. Internal networks only lead to their own addresses.
+fn has_route(stack: &Stack, member: &Member<'_>, peer: &Selector) -> bool {
+    let keys = member.service.networks.iter();
+    let mut networks = keys.filter_map(|key| stack.networks.get(key));
+    member.service.network_mode.is_some()
+        || networks.any(|network| {
+            let subnets = possible_subnets(network.subnet());
+            let is_within = |range| subnets.iter().any(|subnet| covers(*subnet, range));
+            !network.is_internal || peer.addresses().is_some_and(is_within)
+        })
 }
 
 /// Whether one of a service's networks may leave its published ports to Docker, where no policy applies.
@@ -116,13 +124,11 @@ pub fn outside_warnings(
     }));
     if direction == Egress {
         for server in &service.dns_servers {
-            let allowed = with_outside(
-                stack,
-                member,
-                Egress,
-                &Selector::Addresses((*server).into()),
-            );
-            if !allowed.contains(PolicyProtocol::Udp.number(), 53) {
+            let peer = Selector::Addresses((*server).into());
+            let allowed = with_outside(stack, member, Egress, &peer);
+            if has_route(stack, member, &peer)
+                && !allowed.contains(PolicyProtocol::Udp.number(), 53)
+            {
                 all.push(format!(
                     "its policies block its DNS server {server}: if it needs other names than \
                      those of services and dns: policies, allow port 53 there"

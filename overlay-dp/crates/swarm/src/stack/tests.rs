@@ -240,6 +240,29 @@ fn a_range_applies_to_the_containers_in_it() {
 }
 
 #[test]
+fn an_internal_network_only_leads_to_its_own_addresses() {
+    for (range, subnet, traffic) in [
+        ("192.0.2.0/24", "", "nothing"),
+        ("0.0.0.0/0", "", "nothing"),
+        ("10.44.1.0/24", "", "anything"),
+        ("10.44.1.0/24", "{subnet: 10.44.2.0/24}", "nothing"),
+    ] {
+        let report = checked(
+            format!(
+                "services: {{db: {{dns: 192.0.2.53, labels: [overlay-dp.policy.a=--egress --to \
+                 {range}]}}}}\nnetworks: {{default: {{driver: 'overlay-dp:swarm', internal: true, \
+                 ipam: {{config: [{subnet}]}}}}}}"
+            )
+            .as_bytes(),
+        );
+        assert!(
+            report.contains(&format!("db -> {range}: {traffic}")) && !report.contains("DNS server"),
+            "{report}"
+        );
+    }
+}
+
+#[test]
 fn a_later_file_that_replaces_a_network_is_a_mistake() {
     let files = [FILE, "networks: {default: {driver: 'overlay-dp:swarm'}}"]
         .map(|text| yaml::parse(text.as_bytes()).unwrap());
