@@ -10,7 +10,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{bail, ensure};
 use overlay_frames::{ETH_ARP, ETH_IPV6, Ends, ICMP, Ip, UDP, arp, eth, ipv6, nd, udp};
 use overlay_lab::{LabSpec, Overlay, PacketSocket, parse_mac, test, wait_until};
 
