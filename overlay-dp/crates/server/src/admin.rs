@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use alphanumeric_sort::compare_str;
 use anyhow::{Result, anyhow, bail};
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::{Json, Router};
 use overlay_api::admin::{
     BackupInfo, ClusterInfo, EncryptionInfo, EncryptionRequest, HostAddresses, HostDetail,
     HostInfo, HostRemove, Role,
@@ -19,23 +19,8 @@ use tokio::time::{sleep, timeout};
 
 use super::ctx::Ctx;
 use super::recovery;
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
-use super::{far_hosts, nat_traversal, quorum, rotate_ca, tokens};
-
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/hosts", get(hosts))
-        .route("/v1/hosts/{host}", get(host).merge(delete(host_remove)))
-        .route("/v1/hosts/{host}/role", post(role))
-        .route("/v1/cluster", get(cluster))
-        .route("/v1/cluster/backup", get(backup))
-        .route("/v1/cluster/encryption", post(encryption))
-        .merge(nat_traversal::router())
-        .merge(recovery::router())
-        .merge(rotate_ca::router())
-        .merge(tokens::router())
-}
+use super::{far_hosts, nat_traversal, quorum};
 
 fn host_info(ctx: &Ctx, leader: Option<HostId>, member: &Member) -> HostInfo {
     let state = match member.state {
@@ -82,7 +67,7 @@ pub(super) fn find(ctx: &Ctx, text: &str) -> Result<Member> {
     }
 }
 
-async fn hosts(State(ctx): State<Ctx>) -> Answer<Vec<HostInfo>> {
+pub(super) async fn hosts(State(ctx): State<Ctx>) -> Answer<Vec<HostInfo>> {
     let leader = ctx.cluster.control_now().await.leader;
     let mut hosts = host_infos(&ctx, leader);
     fill_in(&ctx, &mut hosts).await?;
@@ -111,7 +96,7 @@ pub(super) fn host_infos(ctx: &Ctx, leader: Option<HostId>) -> Vec<HostInfo> {
     list
 }
 
-async fn host(State(ctx): State<Ctx>, Path(text): Path<String>) -> Answer<HostDetail> {
+pub(super) async fn host(State(ctx): State<Ctx>, Path(text): Path<String>) -> Answer<HostDetail> {
     let id = find(&ctx, &text)?.host.id;
     // This connects the two hosts, if they aren't.
     let certificate_end = ctx.cluster.certificate_end(id).await;
@@ -161,7 +146,7 @@ fn held(network: &Network, ranges: &[OffsetRange]) -> HostAddresses {
     }
 }
 
-async fn host_remove(
+pub(super) async fn host_remove(
     State(ctx): State<Ctx>,
     Path(text): Path<String>,
     Body(ask): Body<HostRemove>,
@@ -192,7 +177,7 @@ async fn host_remove(
     Ok(Json(info))
 }
 
-async fn role(
+pub(super) async fn role(
     State(ctx): State<Ctx>,
     Path(text): Path<String>,
     Body(ask): Body<Role>,
@@ -225,11 +210,11 @@ async fn is_alive_soon(ctx: &Ctx, id: HostId) -> bool {
     timeout(CONNECT_TIMEOUT, wait).await.is_ok()
 }
 
-async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
+pub(super) async fn cluster(State(ctx): State<Ctx>) -> Answer<ClusterInfo> {
     Ok(Json(cluster_info(&ctx).await))
 }
 
-async fn encryption(
+pub(super) async fn encryption(
     State(ctx): State<Ctx>,
     Body(EncryptionRequest { on }): Body<EncryptionRequest>,
 ) -> Answer<EncryptionInfo> {
@@ -283,6 +268,6 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     }
 }
 
-async fn backup(State(ctx): State<Ctx>) -> Result<Vec<u8>, super::server::ApiError> {
+pub(super) async fn backup(State(ctx): State<Ctx>) -> Result<Vec<u8>, super::server::ApiError> {
     Ok(ctx.cluster.backup().await?)
 }

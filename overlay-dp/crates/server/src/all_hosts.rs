@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use alphanumeric_sort::compare_str;
 use anyhow::{Context as _, Result, ensure};
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::{Json, Router};
 use futures_util::{StreamExt as _, stream};
 use overlay_agent::peer;
 use overlay_api::admin::VerifyRequest;
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 
 use super::ctx::Ctx;
 use super::peers::{CONCURRENCY, Question};
-use super::routing::{get, post};
 use super::server::{Answer, Body};
 use super::{admin, findings, monitor, report};
 
@@ -46,14 +45,7 @@ pub(super) enum Diagnosis {
     Report,
 }
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/cluster/verify", post(verify_all))
-        .route("/v1/hosts/{host}/monitor", post(monitor_host))
-        .route("/v1/hosts/{host}/report", get(report_host))
-}
-
-async fn verify_all(
+pub(super) async fn verify_all(
     State(ctx): State<Ctx>,
     Body(VerifyRequest { repair }): Body<VerifyRequest>,
 ) -> Answer<Vec<HostFindings>> {
@@ -103,7 +95,7 @@ fn hide_dead_hosts(all: &mut [HostFindings], members: Vec<Member>) {
     }
 }
 
-async fn monitor_host(
+pub(super) async fn monitor_host(
     State(ctx): State<Ctx>,
     Path(host): Path<String>,
     Body(request): Body<MonitorRequest>,
@@ -115,7 +107,10 @@ async fn monitor_host(
     ))
 }
 
-async fn report_host(State(ctx): State<Ctx>, Path(host): Path<String>) -> Answer<String> {
+pub(super) async fn report_host(
+    State(ctx): State<Ctx>,
+    Path(host): Path<String>,
+) -> Answer<String> {
     Ok(Json(
         Diagnosis::Report
             .request(&ctx, &admin::find(&ctx, &host)?)

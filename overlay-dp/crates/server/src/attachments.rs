@@ -1,27 +1,20 @@
 //! Serves [`overlay_api::attachments`].
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_api::ContainerInfo;
 use overlay_api::attachments::{AttachmentCheck, AttachmentRef};
 
 use super::ctx::Ctx;
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/attachments", get(list).merge(delete(remove)))
-        .route("/v1/attachments/check", post(check))
-}
-
-async fn list(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
+pub(super) async fn list(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
     let mut ports = ctx.ports().await?;
     ports.retain(|port| port.local.attachment.is_some());
     Ok(Json(ctx.infos_of(ports)))
 }
 
-async fn remove(
+pub(super) async fn remove(
     State(ctx): State<Ctx>,
     Body(which): Body<AttachmentRef>,
 ) -> Answer<Vec<ContainerInfo>> {
@@ -29,7 +22,7 @@ async fn remove(
     Ok(Json(ctx.infos_of(removed.await?)))
 }
 
-async fn check(
+pub(super) async fn check(
     State(ctx): State<Ctx>,
     Body(which): Body<AttachmentRef>,
 ) -> Answer<AttachmentCheck> {

@@ -1,8 +1,8 @@
 //! The part of the API that manages containers.
 
 use anyhow::{Result, anyhow, bail};
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_agent::{Attach, Placement, Steps};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove};
 use overlay_core::model::{Network, Vni, is_same_name};
@@ -10,15 +10,9 @@ use overlay_core::model::{Network, Vni, is_same_name};
 use super::ctx::{Ctx, info};
 use super::existing::{self, IfNotExists};
 use super::names;
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    let methods = get(containers).merge(post(add)).merge(delete(remove));
-    Router::new().route("/v1/containers", methods)
-}
-
-async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
+pub(super) async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
     // Endpoints of networks without a container here must be asked for. Do so for all at once.
     let (networks, ports) = (ctx.cluster.networks(), ctx.local_ports().await?);
     let lists = networks
@@ -27,7 +21,7 @@ async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
     Ok(Json(futures_util::future::join_all(lists).await.concat()))
 }
 
-async fn add(
+pub(super) async fn add(
     State(ctx): State<Ctx>,
     repeat: IfNotExists,
     Body(ask): Body<ContainerAdd>,
@@ -134,7 +128,7 @@ async fn free_name(
     bail!("{taken}: choose another")
 }
 
-async fn remove(
+pub(super) async fn remove(
     State(ctx): State<Ctx>,
     Body(ask): Body<ContainerRemove>,
 ) -> Answer<Vec<ContainerInfo>> {

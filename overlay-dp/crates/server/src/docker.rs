@@ -1,22 +1,20 @@
 //! Serves [`overlay_api::docker`].
 
 use anyhow::{Context as _, Result, bail};
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_api::docker::{DockerCreate, DockerNetwork};
 
 use super::ctx::Ctx;
 use super::peers::Question;
-use super::routing::post;
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/docker/networks", post(create))
-}
-
-async fn create(State(ctx): State<Ctx>, Body(ask): Body<DockerCreate>) -> Answer<DockerNetwork> {
+pub(super) async fn create(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<DockerCreate>,
+) -> Answer<DockerNetwork> {
     let docker = ctx
         .docker
         .clone()

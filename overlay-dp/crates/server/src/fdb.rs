@@ -3,22 +3,17 @@
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_api::{FdbAdd, FdbRemove, FdbRow};
 use overlay_core::model::Network;
 use overlay_core::tables::StaticEntry;
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/fdb", get(fdb).merge(post(add)).merge(delete(remove)))
-}
-
-async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
+pub(super) async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
     let mut rows = ctx.fdb().await?;
     for row in &mut rows {
         row.vtep = row.vtep.map(|it| ctx.cluster.display_addr(it));
@@ -26,7 +21,7 @@ async fn fdb(State(ctx): State<Ctx>) -> Answer<Vec<FdbRow>> {
     Ok(Json(rows))
 }
 
-async fn add(
+pub(super) async fn add(
     State(ctx): State<Ctx>,
     repeat: IfNotExists,
     Body(ask): Body<FdbAdd>,
@@ -63,7 +58,7 @@ fn check_static_ips(network: &Network, ask: &FdbAdd) -> Result<()> {
     Ok(())
 }
 
-async fn remove(State(ctx): State<Ctx>, Body(ask): Body<FdbRemove>) -> Answer<FdbRow> {
+pub(super) async fn remove(State(ctx): State<Ctx>, Body(ask): Body<FdbRemove>) -> Answer<FdbRow> {
     let vni = ctx.network(&ask.network).await?.vni;
     Ok(Json(ctx.remove_static(vni, ask.mac).await?))
 }

@@ -6,8 +6,8 @@ mod services;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use overlay_agent::{closed_bridge, peer};
@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::ctx::Ctx;
-use super::routing::post;
 use super::server::{Answer, Body};
 
 /// How often a host with faults repeats its check for those who keep asking, so that they see a repair.
@@ -56,19 +55,16 @@ struct Last {
     faults: Option<usize>,
 }
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/verify", post(verify))
-        .route("/v1/findings", post(findings))
-}
-
-async fn verify(State(ctx): State<Ctx>, Body(ask): Body<VerifyRequest>) -> Answer<Vec<Finding>> {
+pub(super) async fn verify(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<VerifyRequest>,
+) -> Answer<Vec<Finding>> {
     let mut all = collect(&ctx, Depth::Verify { repair: ask.repair }).await?;
     all.retain(Finding::is_fault);
     Ok(Json(all))
 }
 
-async fn findings(State(ctx): State<Ctx>) -> Answer<HostFindings> {
+pub(super) async fn findings(State(ctx): State<Ctx>) -> Answer<HostFindings> {
     Ok(Json(check_host(&ctx, false).await?))
 }
 

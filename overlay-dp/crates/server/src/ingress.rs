@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use futures_util::{StreamExt as _, stream};
 use overlay_agent::{ingress, peer};
 use overlay_api::ingress::{IngressCheck, IngressReport};
@@ -14,7 +14,6 @@ use tokio::time::timeout;
 
 use super::ctx::Ctx;
 use super::peers::Question;
-use super::routing::post;
 use super::server::{Answer, Body};
 
 /// How long a host may take to evaluate its firewall.
@@ -26,11 +25,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of hosts that are asked at the same time.
 const PARALLEL_HOSTS: usize = 32;
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/ingress/check", post(serve))
-}
-
-async fn serve(State(ctx): State<Ctx>, Body(check): Body<IngressCheck>) -> Answer<IngressReport> {
+pub(super) async fn serve(
+    State(ctx): State<Ctx>,
+    Body(check): Body<IngressCheck>,
+) -> Answer<IngressReport> {
     Ok(Json(check_everywhere(&ctx, &check).await))
 }
 

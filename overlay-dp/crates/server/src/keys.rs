@@ -1,26 +1,19 @@
 //! Serves [`overlay_api::keys`].
 
 use alphanumeric_sort::compare_str;
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_api::keys::{KeyInfo, SaInfo};
 use overlay_esp::keys::{PeerKeys, SaStatus};
 
 use super::ctx::Ctx;
-use super::routing::{get, post};
 use super::server::Answer;
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/keys", get(keys))
-        .route("/v1/keys/rotate", post(rotate))
-}
-
-async fn keys(State(ctx): State<Ctx>) -> Answer<Vec<KeyInfo>> {
+pub(super) async fn keys(State(ctx): State<Ctx>) -> Answer<Vec<KeyInfo>> {
     Ok(Json(infos(&ctx)))
 }
 
-async fn rotate(State(ctx): State<Ctx>) -> Answer<Vec<KeyInfo>> {
+pub(super) async fn rotate(State(ctx): State<Ctx>) -> Answer<Vec<KeyInfo>> {
     let before = infos(&ctx);
     ctx.keys.rotate();
     Ok(Json(before))

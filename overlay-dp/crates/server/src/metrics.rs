@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use anyhow::Result;
-use axum::Router;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -29,7 +28,6 @@ use overlay_docker::TaskCounts;
 use super::ctx::Ctx;
 use super::findings::{self, Depth};
 use super::overview;
-use super::routing::get;
 use super::server::ApiError;
 use super::{admin, services};
 
@@ -62,11 +60,7 @@ pub(super) struct Sources {
     pub task_counts: BTreeMap<String, TaskCounts>,
 }
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/metrics", get(answer))
-}
-
-async fn answer(State(ctx): State<Ctx>) -> Result<Response, ApiError> {
+pub(super) async fn answer(State(ctx): State<Ctx>) -> Result<Response, ApiError> {
     Ok(([(CONTENT_TYPE, OPEN_METRICS)], text(&ctx).await?).into_response())
 }
 

@@ -2,20 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_api::monitor::{DroppedFlows, FlowEnd, MonitorRequest};
 use overlay_core::model::{Endpoint, HostId};
 
 use super::ctx::Ctx;
-use super::routing::post;
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/monitor", post(monitor))
-}
-
-async fn monitor(State(ctx): State<Ctx>, Body(ask): Body<MonitorRequest>) -> Answer<DroppedFlows> {
+pub(super) async fn monitor(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<MonitorRequest>,
+) -> Answer<DroppedFlows> {
     Ok(Json(dropped_flows(&ctx, ask).await?))
 }
 

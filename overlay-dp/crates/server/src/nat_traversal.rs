@@ -1,7 +1,7 @@
 //! Serves [`overlay_api::nat_traversal`].
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use overlay_api::nat_traversal::{
     ListenRequest, NatTraversalInfo, NatTraversalRequest, RelayContact,
 };
@@ -9,16 +9,9 @@ use overlay_cluster::PathCounter;
 use overlay_path::{RelayStatus, Remote};
 
 use super::ctx::Ctx;
-use super::routing::post;
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/cluster/nat-traversal", post(set))
-        .route("/v1/cluster/nat-traversal/listen", post(listen))
-}
-
-async fn set(
+pub(super) async fn set(
     State(ctx): State<Ctx>,
     Body(ask): Body<NatTraversalRequest>,
 ) -> Answer<Option<NatTraversalInfo>> {
@@ -26,7 +19,7 @@ async fn set(
     Ok(Json(info(&ctx).await))
 }
 
-async fn listen(
+pub(super) async fn listen(
     State(ctx): State<Ctx>,
     Body(request): Body<ListenRequest>,
 ) -> Answer<Option<NatTraversalInfo>> {

@@ -4,28 +4,20 @@ use std::time::Duration;
 
 use alphanumeric_sort::compare_str;
 use anyhow::{Result, anyhow, bail};
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::{Json, Router};
 use overlay_api::{InUse, NetworkDetail, NetworkInfo, NetworkUpdate};
 use overlay_core::cluster_state::{NetworkSpec, Refusal};
 use overlay_core::model::{Network, SWARM_LABEL, check_new_name};
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
-use super::routing::{delete, get, post};
 use super::server::{ANSWER_WAIT, Answer, Body};
 
 /// How long the removal of a network waits for other hosts to return their addresses.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/networks", get(networks).merge(post(create)))
-        .route("/v1/networks/{name}", get(network).merge(delete(remove)))
-        .route("/v1/networks/{name}/update", post(update))
-}
-
-async fn networks(State(ctx): State<Ctx>) -> Answer<Vec<NetworkInfo>> {
+pub(super) async fn networks(State(ctx): State<Ctx>) -> Answer<Vec<NetworkInfo>> {
     let mut list = Vec::new();
     for network in ctx.cluster.networks() {
         list.push(ctx.network_info(network));
@@ -34,7 +26,10 @@ async fn networks(State(ctx): State<Ctx>) -> Answer<Vec<NetworkInfo>> {
     Ok(Json(list))
 }
 
-async fn network(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkDetail> {
+pub(super) async fn network(
+    State(ctx): State<Ctx>,
+    Path(name): Path<String>,
+) -> Answer<NetworkDetail> {
     let network = ctx.network(&name).await?;
     let containers = ctx.containers_of(&network).await?;
     let mut network = ctx.network_info(network);
@@ -45,7 +40,7 @@ async fn network(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Net
     }))
 }
 
-async fn create(
+pub(super) async fn create(
     State(ctx): State<Ctx>,
     repeat: IfNotExists,
     Body(spec): Body<NetworkSpec>,
@@ -74,7 +69,7 @@ async fn create_new(ctx: &Ctx, spec: NetworkSpec) -> Result<Network> {
     ctx.create_network(spec).await
 }
 
-async fn update(
+pub(super) async fn update(
     State(ctx): State<Ctx>,
     Path(name): Path<String>,
     Body(update): Body<NetworkUpdate>,
@@ -97,7 +92,10 @@ async fn update(
     }))
 }
 
-async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<NetworkInfo> {
+pub(super) async fn remove(
+    State(ctx): State<Ctx>,
+    Path(name): Path<String>,
+) -> Answer<NetworkInfo> {
     let network = ctx.network(&name).await?;
     let name = network.name.clone();
     let info = ctx.network_info(network);

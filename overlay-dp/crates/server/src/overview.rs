@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use alphanumeric_sort::compare_str;
 use anyhow::Result;
+use axum::Json;
 use axum::extract::{Query, State};
-use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_api::overview::{LatencyRow, Overview, OverviewQuery, PortTraffic};
@@ -14,7 +14,6 @@ use overlay_host::LinkStats;
 
 use super::admin::{cluster_info, host_infos};
 use super::ctx::Ctx;
-use super::routing::get;
 use super::server::Answer;
 use super::{peers, services};
 
@@ -23,11 +22,10 @@ const MAX_ROWS: usize = 64;
 /// Timeout for a row.
 const ROW_WAIT: Duration = Duration::from_millis(800);
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/overview", get(overview))
-}
-
-async fn overview(State(ctx): State<Ctx>, Query(ask): Query<OverviewQuery>) -> Answer<Overview> {
+pub(super) async fn overview(
+    State(ctx): State<Ctx>,
+    Query(ask): Query<OverviewQuery>,
+) -> Answer<Overview> {
     Ok(Json(gather(&ctx, ask.cluster).await?))
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_agent::join_command;
 use overlay_agent::peer;
@@ -12,17 +12,15 @@ use overlay_cluster::{Member, MemberState, RecoverOptions, RecoveryReport};
 
 use super::ctx::Ctx;
 use super::peers::Question;
-use super::routing::post;
 use super::server::{Answer, Body};
 
 /// Timeout for asking a manager for its conflicts.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/cluster/recover", post(recover))
-}
-
-async fn recover(State(ctx): State<Ctx>, Body(ask): Body<RecoverRequest>) -> Answer<Recovery> {
+pub(super) async fn recover(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<RecoverRequest>,
+) -> Answer<Recovery> {
     let RecoverRequest { force, trust } = ask;
     let report = ctx.cluster.recover(RecoverOptions { force, trust }).await?;
     let mut recovery = shown(report, force);

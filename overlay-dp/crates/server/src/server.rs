@@ -28,8 +28,13 @@ use tokio::task::JoinHandle;
 use super::caller::Peer;
 use super::ctx::Ctx;
 use super::findings::{self, Depth};
-use super::routing::{get, post};
+use super::routing::{delete, get, post};
 use super::web::Web;
+use super::{
+    admin, all_hosts, attachments, containers, datapath, docker, fdb, ingress, keys, mdb, metrics,
+    monitor, nat_traversal, networks, overview, paths, policies, recovery, rotate_ca, services,
+    tokens, trace,
+};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long requests in progress may take when the agent stops.
@@ -88,30 +93,7 @@ pub fn start(
         tokio::spawn(super::seen_by_others::watch(ctx.clone())),
     ];
     beside.extend(web.map(|web| tokio::spawn(web.serve(ctx.clone()))));
-    let router = Router::new()
-        .route("/v1/version", get(version))
-        .route("/v1/status", get(status))
-        .route("/v1/vteps", get(vteps))
-        .route("/v1/detach", post(detach))
-        .merge(super::networks::router())
-        .merge(super::containers::router())
-        .merge(super::ingress::router())
-        .merge(super::paths::router())
-        .merge(super::fdb::router())
-        .merge(super::admin::router())
-        .merge(findings::router())
-        .merge(super::all_hosts::router())
-        .merge(super::services::router())
-        .merge(super::policies::router())
-        .merge(super::keys::router())
-        .merge(super::mdb::router())
-        .merge(super::datapath::router())
-        .merge(super::attachments::router())
-        .merge(super::metrics::router())
-        .merge(super::monitor::router())
-        .merge(super::overview::router())
-        .merge(super::trace::router())
-        .merge(super::docker::router())
+    let router = router()
         .layer(middleware::from_fn(refuse_unknown))
         .with_state(ctx);
     let (stop, stopped) = oneshot::channel::<()>();
@@ -125,6 +107,70 @@ pub fn start(
         }
     });
     Ok(Api { stop, task, beside })
+}
+
+/// The API's routes. The server refuses those that [`requests::check`] does not know.
+fn router() -> Router<Ctx> {
+    Router::new()
+        .route("/v1/version", get(version))
+        .route("/v1/status", get(status))
+        .route("/v1/vteps", get(vteps))
+        .route("/v1/detach", post(detach))
+        .route("/v1/networks", get(networks::networks))
+        .route("/v1/networks", post(networks::create))
+        .route("/v1/networks/{name}", get(networks::network))
+        .route("/v1/networks/{name}", delete(networks::remove))
+        .route("/v1/networks/{name}/update", post(networks::update))
+        .route("/v1/containers", get(containers::containers))
+        .route("/v1/containers", post(containers::add))
+        .route("/v1/containers", delete(containers::remove))
+        .route("/v1/attachments", get(attachments::list))
+        .route("/v1/attachments", delete(attachments::remove))
+        .route("/v1/attachments/check", post(attachments::check))
+        .route("/v1/services", get(services::services))
+        .route("/v1/services", post(services::create))
+        .route("/v1/services/{name}", get(services::service))
+        .route("/v1/services/{name}", delete(services::remove))
+        .route("/v1/services/{name}/update", post(services::update))
+        .route("/v1/fdb", get(fdb::fdb))
+        .route("/v1/fdb", post(fdb::add))
+        .route("/v1/fdb", delete(fdb::remove))
+        .route("/v1/mdb", get(mdb::mdb))
+        .route("/v1/ingress/check", post(ingress::serve))
+        .route("/v1/paths/check", post(paths::serve))
+        .route("/v1/hosts", get(admin::hosts))
+        .route("/v1/hosts/{host}", get(admin::host))
+        .route("/v1/hosts/{host}", delete(admin::host_remove))
+        .route("/v1/hosts/{host}/role", post(admin::role))
+        .route("/v1/cluster", get(admin::cluster))
+        .route("/v1/cluster/backup", get(admin::backup))
+        .route("/v1/cluster/encryption", post(admin::encryption))
+        .route("/v1/cluster/nat-traversal", post(nat_traversal::set))
+        .route(
+            "/v1/cluster/nat-traversal/listen",
+            post(nat_traversal::listen),
+        )
+        .route("/v1/cluster/recover", post(recovery::recover))
+        .route("/v1/cluster/rotate-ca", post(rotate_ca::rotate))
+        .route("/v1/token", post(tokens::permanent))
+        .route("/v1/tokens", get(tokens::list))
+        .route("/v1/tokens", post(tokens::create))
+        .route("/v1/tokens/{id}", delete(tokens::remove))
+        .route("/v1/keys", get(keys::keys))
+        .route("/v1/keys/rotate", post(keys::rotate))
+        .route("/v1/datapath/try", post(datapath::start))
+        .route("/v1/datapath/end", post(datapath::end))
+        .route("/v1/docker/networks", post(docker::create))
+        .route("/v1/verify", post(findings::verify))
+        .route("/v1/findings", post(findings::findings))
+        .route("/v1/cluster/verify", post(all_hosts::verify_all))
+        .route("/v1/hosts/{host}/monitor", post(all_hosts::monitor_host))
+        .route("/v1/hosts/{host}/report", get(all_hosts::report_host))
+        .route("/v1/metrics", get(metrics::answer))
+        .route("/v1/monitor", post(monitor::monitor))
+        .route("/v1/overview", get(overview::overview))
+        .route("/v1/trace", post(trace::trace))
+        .merge(policies::router())
 }
 
 /// An error response.

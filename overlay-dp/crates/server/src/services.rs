@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::{Json, Router};
 use futures_util::future::join_all;
 use overlay_api::ContainerInfo;
 use overlay_api::services::{ServiceDetail, ServiceInfo, SwarmInfo};
@@ -17,18 +17,10 @@ use overlay_core::model::{
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
 use super::peers::{Question, ask_all};
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
 /// How long other hosts may take to say which tasks refuse their clients.
 const REFUSALS_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/services", get(services).merge(post(create)))
-        .route("/v1/services/{name}", get(service).merge(delete(remove)))
-        .route("/v1/services/{name}/update", post(update))
-}
 
 /// Describes a service.
 pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
@@ -187,11 +179,11 @@ async fn details(ctx: &Ctx, services: Vec<Service>) -> Result<Vec<ServiceDetail>
     Ok(services.into_iter().map(detail).collect())
 }
 
-async fn services(State(ctx): State<Ctx>) -> Answer<Vec<ServiceDetail>> {
+pub(super) async fn services(State(ctx): State<Ctx>) -> Answer<Vec<ServiceDetail>> {
     Ok(Json(details(&ctx, all(&ctx).await).await?))
 }
 
-async fn create(
+pub(super) async fn create(
     State(ctx): State<Ctx>,
     repeat: IfNotExists,
     Body(spec): Body<ServiceSpec>,
@@ -236,7 +228,10 @@ async fn create_new(ctx: &Ctx, mut spec: ServiceSpec) -> Result<Service> {
     ctx.create_service(spec).await
 }
 
-async fn service(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<ServiceDetail> {
+pub(super) async fn service(
+    State(ctx): State<Ctx>,
+    Path(name): Path<String>,
+) -> Answer<ServiceDetail> {
     let service = find(&ctx, &name).await?;
     let own_name = service.name.clone();
     let (details, refusals) = tokio::join!(details(&ctx, vec![service]), refusals(&ctx, &own_name));
@@ -266,7 +261,7 @@ async fn refusals(ctx: &Ctx, service: &str) -> BTreeMap<String, BTreeSet<u16>> {
     all
 }
 
-async fn update(
+pub(super) async fn update(
     State(ctx): State<Ctx>,
     Path(name): Path<String>,
     Body(update): Body<ServiceUpdate>,
@@ -279,7 +274,10 @@ async fn update(
     Ok(Json(info(&ctx, service)))
 }
 
-async fn remove(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<ServiceInfo> {
+pub(super) async fn remove(
+    State(ctx): State<Ctx>,
+    Path(name): Path<String>,
+) -> Answer<ServiceInfo> {
     let service = find_own(&ctx, &name, "rm").await?;
     ctx.cluster.service_remove(&service.name).await?;
     ctx.sync().await?;

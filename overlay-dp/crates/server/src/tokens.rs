@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::{Json, Router};
 use overlay_agent::{join_address, join_command};
 use overlay_api::TokenInfo;
 use overlay_api::admin::TokenRequest;
@@ -15,17 +15,12 @@ use overlay_core::cluster_state::LimitedToken;
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
-use super::routing::{delete, get, post};
 use super::server::{Answer, Body};
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new()
-        .route("/v1/token", post(permanent))
-        .route("/v1/tokens", get(list).merge(post(create)))
-        .route("/v1/tokens/{id}", delete(remove))
-}
-
-async fn permanent(State(ctx): State<Ctx>, Body(ask): Body<TokenRequest>) -> Answer<TokenInfo> {
+pub(super) async fn permanent(
+    State(ctx): State<Ctx>,
+    Body(ask): Body<TokenRequest>,
+) -> Answer<TokenInfo> {
     let token = match ask.rotate {
         true => ctx.cluster.token_rotate(ask.manager).await?,
         false => ctx.cluster.token(ask.manager).await?,
@@ -33,7 +28,7 @@ async fn permanent(State(ctx): State<Ctx>, Body(ask): Body<TokenRequest>) -> Ans
     Ok(Json(join_info(&ctx, &token)))
 }
 
-async fn create(
+pub(super) async fn create(
     State(ctx): State<Ctx>,
     repeat: IfNotExists,
     Body(ask): Body<TokenCreate>,
@@ -56,12 +51,12 @@ async fn create(
     }))
 }
 
-async fn list(State(ctx): State<Ctx>) -> Answer<Vec<LimitedTokenInfo>> {
+pub(super) async fn list(State(ctx): State<Ctx>) -> Answer<Vec<LimitedTokenInfo>> {
     let tokens = ctx.cluster.limited_tokens().await?;
     Ok(Json(tokens.iter().map(limits_of).collect()))
 }
 
-async fn remove(State(ctx): State<Ctx>, Path(id): Path<String>) -> Answer<String> {
+pub(super) async fn remove(State(ctx): State<Ctx>, Path(id): Path<String>) -> Answer<String> {
     ctx.cluster.token_remove(&id).await?;
     Ok(Json(id))
 }

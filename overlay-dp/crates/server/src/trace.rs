@@ -30,8 +30,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, Router};
 use futures_util::FutureExt as _;
 use overlay_agent::peer;
 use overlay_agent::{ProgramOutcome, TableOutcome, TestRunResult};
@@ -43,7 +43,6 @@ use serde::{Deserialize, Serialize};
 
 use super::ctx::Ctx;
 use super::peers::Question;
-use super::routing::post;
 use super::server::{Answer, Body};
 
 pub(super) use arrive::arrive;
@@ -76,11 +75,7 @@ struct Origin {
     request: TraceRequest,
 }
 
-pub(super) fn router() -> Router<Ctx> {
-    Router::new().route("/v1/trace", post(trace))
-}
-
-async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<Trace> {
+pub(super) async fn trace(State(ctx): State<Ctx>, Body(ask): Body<TraceRequest>) -> Answer<Trace> {
     let client = enter::client(&ctx, &ask).await;
     let (first, others) = match client {
         Some(_) => enter::origins(&ctx, &ask),
