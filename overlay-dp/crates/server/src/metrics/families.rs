@@ -1,6 +1,7 @@
 //! The metrics themselves: names, help texts, labels.
 //!
-//! The meaning of a name never changes. The encoder appends the unit, always a base unit, and `_total` for counters.
+//! The meaning of a name never changes. A name ends with its unit, if it has one, which is always a base unit.
+//! The encoder appends `_total` for counters.
 
 mod paths;
 mod services;
@@ -65,25 +66,21 @@ impl All {
         to.gauges(
             "build_info",
             "Version of the agent; always 1",
-            None,
             [(of_build, 1.0)],
         )?;
         to.gauge(
-            "uptime",
+            "uptime_seconds",
             "Time since the agent started; the data path may be older",
-            Some(Unit::Seconds),
             status.uptime_s as f64,
         )?;
         to.gauge(
             "manager",
             "1 if this host is a manager",
-            None,
             f64::from(u8::from(status.manager)),
         )?;
         to.gauges(
             "verify_differences",
             "Differences that 'overlay-dp verify' has last found; scrapes repeat it every five minutes",
-            None,
             self.sources.differences.map(|count| ([], count as f64)),
         )?;
         let findings = Code::ALL.iter().map(|code| {
@@ -100,33 +97,29 @@ impl All {
             )
         });
         let help = "This host's findings: see 'overlay-dp doctor'";
-        to.gauges("findings", help, None, findings)?;
+        to.gauges("findings", help, findings)?;
         let memory = [
             ([("kind", "resident")], process.resident as f64),
             ([("kind", "virtual")], process.virtual_memory as f64),
         ];
         to.gauges(
-            "agent_memory",
+            "agent_memory_bytes",
             "Memory of the agent, without BPF maps",
-            Some(Unit::Bytes),
             memory,
         )?;
         to.counter_f64(
-            "agent_cpu",
+            "agent_cpu_seconds",
             "CPU time of the agent, without the eBPF programs",
-            Some(Unit::Seconds),
             process.cpu.as_secs_f64(),
         )?;
         to.gauge(
             "agent_threads",
             "Threads of the agent",
-            None,
             process.threads as f64,
         )?;
         to.gauge(
             "agent_open_fds",
             "Open files of the agent",
-            None,
             process.fds as f64,
         )
     }
@@ -137,38 +130,32 @@ impl All {
         to.counters(
             "datapath_frames",
             "Frames in the data path since it was created, by action",
-            None,
             events.map(|(event, n)| ([("event", event.as_str())], *n)),
         )?;
         let drops = status.drops.iter();
         to.counters(
             "drops",
             "Frames dropped by the data path and the slow path, by reason",
-            None,
             drops.map(|(reason, n)| ([("reason", reason.as_str())], *n)),
         )?;
         to.gauge(
             "conntrack_connections",
             "Established TCP connections that the data path tracks",
-            None,
             status.conntrack.established.into(),
         )?;
         to.gauge(
             "conntrack_capacity",
             "Established TCP connections that the data path has room for",
-            None,
             status.conntrack.capacity.into(),
         )?;
         to.gauge(
             "endpoints_capacity",
             "Endpoints that the data path's forwarding table has room for",
-            None,
             status.fdb_capacity.into(),
         )?;
         to.gauge(
             "map_backlog",
             "Writes to BPF maps that have failed, and are tried again",
-            None,
             status.map_backlog as f64,
         )?;
         let missing = |site: &str, gone: bool| {
@@ -188,7 +175,6 @@ impl All {
         to.gauges(
             "hooks",
             "Programs attached to interfaces, and programs that were removed by someone else",
-            None,
             hooks,
         )?;
         let up = &status.uplink;
@@ -196,72 +182,59 @@ impl All {
             ([("of", "uplink")], f64::from(up.mtu)),
             ([("of", "containers")], f64::from(up.inner_mtu)),
         ];
-        to.gauges(
-            "mtu",
-            "MTU of the uplink and of containers",
-            Some(Unit::Bytes),
-            mtus,
-        )?;
+        to.gauges("mtu_bytes", "MTU of the uplink and of containers", mtus)?;
         to.gauge(
             "uplink_problem",
             "1 if the uplink has a problem: see 'overlay-dp status'",
-            None,
             f64::from(u8::from(up.problem.is_some())),
         )
     }
 
     fn containers(&self, to: &mut Writer<'_>) -> Result<(), Error> {
         type Field = fn(&PortTraffic) -> u64;
-        let fields: [(&str, &str, Option<Unit>, Field); 6] = [
+        let fields: [(&str, &str, Field); 6] = [
             (
-                "container_receive",
+                "container_receive_bytes",
                 "Bytes received by containers on this host, as counted by the kernel",
-                Some(Unit::Bytes),
                 |t| t.rx_bytes,
             ),
             (
-                "container_transmit",
+                "container_transmit_bytes",
                 "Bytes sent by containers on this host, as counted by the kernel",
-                Some(Unit::Bytes),
                 |t| t.tx_bytes,
             ),
             (
                 "container_receive_packets",
                 "Packets received by containers on this host; a GRO packet counts once",
-                None,
                 |t| t.rx_packets,
             ),
             (
                 "container_transmit_packets",
                 "Packets sent by containers on this host; a GSO packet counts once",
-                None,
                 |t| t.tx_packets,
             ),
             (
                 "container_receive_dropped",
                 "Packets dropped on receipt by containers' interfaces",
-                None,
                 |t| t.rx_dropped,
             ),
             (
                 "container_transmit_dropped",
                 "Packets that containers' interfaces failed to send",
-                None,
                 |t| t.tx_dropped,
             ),
         ];
-        for (name, help, unit, field) in fields {
+        for (name, help, field) in fields {
             let rows = self.sources.traffic.iter();
             let rows = rows.map(|t| {
                 let labels = [("network", t.network.as_str()), ("container", &t.container)];
                 (labels, field(t))
             });
-            to.counters(name, help, unit, rows)?;
+            to.counters(name, help, rows)?;
         }
         to.gauge(
             "containers",
             "Containers attached on this host",
-            None,
             self.sources.status.ports as f64,
         )?;
         let of_here = self.sources.groups.iter().filter(|row| row.vtep.is_none());
@@ -272,7 +245,6 @@ impl All {
         to.gauges(
             "network_group_members",
             "Multicast group memberships of containers on this host",
-            None,
             members.iter().map(|(name, n)| ([("network", *name)], *n)),
         )?;
         let networks = self.sources.networks.iter();
@@ -283,18 +255,16 @@ impl All {
         to.gauges(
             "network_endpoints",
             "Endpoints on all hosts, on networks with a container on this host",
-            None,
             endpoints,
         )
     }
 
     fn vteps(&self, to: &mut Writer<'_>) -> Result<(), Error> {
         type Field = fn(&VtepInfo) -> Option<f64>;
-        let fields: [(&str, &str, Option<Unit>, Field); 7] = [
+        let fields: [(&str, &str, Field); 7] = [
             (
                 "vtep_up",
                 "1 if the other host's data path answers probes; absent before its first answer",
-                None,
                 |v| match v.data_path {
                     DataPath::Answers => Some(1.0),
                     DataPath::Silent => Some(0.0),
@@ -302,43 +272,37 @@ impl All {
                 },
             ),
             (
-                "vtep_latency_average",
+                "vtep_latency_average_seconds",
                 "Round-trip time between the data paths of two hosts, moving average",
-                Some(Unit::Seconds),
                 |v| v.latency.map(|l| l.average_us as f64 / 1e6),
             ),
             (
-                "vtep_latency_min",
+                "vtep_latency_min_seconds",
                 "Minimum round-trip time of the last 100 probes",
-                Some(Unit::Seconds),
                 |v| v.latency.map(|l| l.min_us as f64 / 1e6),
             ),
             (
-                "vtep_latency_p99",
+                "vtep_latency_p99_seconds",
                 "99th percentile of the round-trip time of the last 100 probes",
-                Some(Unit::Seconds),
                 |v| v.latency.map(|l| l.p99_us as f64 / 1e6),
             ),
             (
-                "vtep_loss",
+                "vtep_loss_ratio",
                 "Fraction of the last 100 probes that was not answered",
-                Some(Unit::Other("ratio".to_owned())),
                 |v| v.loss_percent.map(|percent| percent / 100.0),
             ),
             (
-                "vtep_path_mtu",
+                "vtep_path_mtu_bytes",
                 "Largest IP packet that gets through in both directions",
-                Some(Unit::Bytes),
                 |v| v.path_mtu.map(f64::from),
             ),
             (
                 "vtep_next_hop_resolved",
                 "1 if the next hop is resolved",
-                None,
                 |v| Some(f64::from(u8::from(v.interface.is_some()))),
             ),
         ];
-        for (name, help, unit, field) in fields {
+        for (name, help, field) in fields {
             let rows: Vec<_> = self
                 .sources
                 .vteps
@@ -348,7 +312,7 @@ impl All {
             let rows = rows
                 .iter()
                 .map(|(host, vtep, value)| ([("peer", *host), ("vtep", vtep)], *value));
-            to.gauges(name, help, unit, rows)?;
+            to.gauges(name, help, rows)?;
         }
         let probes = self.sources.status.probes;
         let answers = [
@@ -356,7 +320,7 @@ impl All {
             ([("kind", "late")], probes.late),
             ([("kind", "unknown")], probes.unknown),
         ];
-        to.counters("probe_answers", "Answers to probes of VTEPs", None, answers)
+        to.counters("probe_answers", "Answers to probes of VTEPs", answers)
     }
 
     fn cluster(&self, to: &mut Writer<'_>) -> Result<(), Error> {
@@ -368,51 +332,43 @@ impl All {
         to.gauges(
             "cluster_hosts",
             "Hosts of the cluster, as this one sees them",
-            None,
             states,
         )?;
         to.gauge(
             "cluster_managers",
             "Managers of the cluster",
-            None,
             cluster.managers.len() as f64,
         )?;
         to.gauge(
             "cluster_quorum",
             "1 if the managers have a quorum, as far as this host knows",
-            None,
             f64::from(u8::from(cluster.quorum)),
         )?;
         to.gauge(
             "cluster_history_conflicts",
             "Hosts whose cluster state the managers' history doesn't include: see 'overlay-dp cluster recover'",
-            None,
             cluster.conflicts.len() as f64,
         )?;
         to.gauge(
             "cluster_managers_may_fail",
             "How many more managers may fail before nothing can be agreed on",
-            None,
             cluster.may_fail as f64,
         )?;
         to.gauges(
-            "cluster_backup_age",
+            "cluster_backup_age_seconds",
             "Age of the newest backup that this manager has made by itself",
-            Some(Unit::Seconds),
             cluster.backup.as_ref().map(|it| ([], it.age_s as f64)),
         )?;
         to.gauge(
             "cluster_leader_known",
             "1 if this host knows the managers' leader",
-            None,
             f64::from(u8::from(cluster.leader.is_some())),
         )?;
         if let Some(end) = self.sources.certificate_end {
             to.gauge(
-                "certificate_end_timestamp",
+                "certificate_end_timestamp_seconds",
                 "Expiry of this host's certificate, as Unix time; it is renewed automatically 60 \
                  days before",
-                Some(Unit::Seconds),
                 end as f64,
             )?;
         }
@@ -422,13 +378,11 @@ impl All {
             "cluster_facts_version",
             "Version of the cluster state on this host; if it lags behind other hosts, updates \
              don't arrive",
-            None,
             index.unwrap_or(0) as f64,
         )?;
         to.gauge(
             "cluster_networks",
             "Networks of the cluster",
-            None,
             cluster.networks as f64,
         )?;
         let rtts: Vec<(&str, f64)> = hosts
@@ -436,9 +390,8 @@ impl All {
             .filter_map(|host| Some((host.name.as_str(), host.rtt_us? as f64 / 1e6)))
             .collect();
         to.gauges(
-            "gossip_round_trip",
+            "gossip_round_trip_seconds",
             "Round-trip time of the control connection to another host's agent",
-            Some(Unit::Seconds),
             rtts.iter().map(|(host, rtt)| ([("peer", *host)], *rtt)),
         )?;
         let refused = self.sources.refused;
@@ -452,7 +405,6 @@ impl All {
         to.counters(
             "cluster_refused",
             "Protocol violations by other hosts",
-            None,
             refused.map(|(what, n)| ([("what", what)], n)),
         )
     }
@@ -462,7 +414,6 @@ impl All {
         to.counters(
             "dns_questions",
             "DNS queries from containers since the agent started, by outcome",
-            None,
             outcomes.map(|(outcome, n)| ([("outcome", outcome.as_str())], *n)),
         )
     }
@@ -472,28 +423,20 @@ impl All {
 struct Writer<'e>(DescriptorEncoder<'e>);
 
 impl Writer<'_> {
-    fn gauge(
-        &mut self,
-        name: &str,
-        help: &str,
-        unit: Option<Unit>,
-        value: f64,
-    ) -> Result<(), Error> {
+    fn gauge(&mut self, name: &str, help: &str, value: f64) -> Result<(), Error> {
         const NONE: [(&str, &str); 0] = [];
-        self.gauges(name, help, unit, [(NONE, value)])
+        self.gauges(name, help, [(NONE, value)])
     }
 
     fn gauges<'l, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        unit: Option<Unit>,
         rows: impl IntoIterator<Item = ([(&'static str, &'l str); N], f64)>,
     ) -> Result<(), Error> {
         self.family(
             name,
             help,
-            unit,
             rows.into_iter()
                 .map(|(labels, value)| (labels, ConstGauge::new(value))),
         )
@@ -503,41 +446,39 @@ impl Writer<'_> {
         &mut self,
         name: &str,
         help: &str,
-        unit: Option<Unit>,
         rows: impl IntoIterator<Item = ([(&'static str, &'l str); N], u64)>,
     ) -> Result<(), Error> {
         self.family(
             name,
             help,
-            unit,
             rows.into_iter()
                 .map(|(labels, value)| (labels, ConstCounter::new(value))),
         )
     }
 
-    fn counter_f64(
-        &mut self,
-        name: &str,
-        help: &str,
-        unit: Option<Unit>,
-        value: f64,
-    ) -> Result<(), Error> {
+    fn counter_f64(&mut self, name: &str, help: &str, value: f64) -> Result<(), Error> {
         const NONE: [(&str, &str); 0] = [];
-        self.family(name, help, unit, [(NONE, ConstCounter::new(value))])
+        self.family(name, help, [(NONE, ConstCounter::new(value))])
     }
 
     fn family<'l, const N: usize, M: EncodeMetric>(
         &mut self,
         name: &str,
         help: &str,
-        unit: Option<Unit>,
         rows: impl IntoIterator<Item = ([(&'static str, &'l str); N], M)>,
     ) -> Result<(), Error> {
         let mut rows = rows.into_iter().peekable();
         let Some((_, first)) = rows.peek() else {
             return Ok(());
         };
-        let name = format!("overlay_dp_{name}");
+        // The encoder takes the unit separately, and appends it again.
+        let (stem, unit) = match name.rsplit_once('_') {
+            Some((stem, "bytes")) => (stem, Some(Unit::Bytes)),
+            Some((stem, "seconds")) => (stem, Some(Unit::Seconds)),
+            Some((stem, unit @ "ratio")) => (stem, Some(Unit::Other(unit.to_owned()))),
+            _ => (name, None),
+        };
+        let name = format!("overlay_dp_{stem}");
         let kind = first.metric_type();
         let to = &mut self.0;
         let mut encoder = to.encode_descriptor(&name, help, unit.as_ref(), kind)?;

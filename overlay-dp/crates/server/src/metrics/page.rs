@@ -28,11 +28,7 @@ fn the_page_has_exactly_the_metrics_that_exist() {
                 .split(['{', '`'])
                 .next()
         });
-    let mut listed = Vec::from_iter(rows.map(|name| {
-        ["_total", "_bytes", "_seconds", "_ratio"]
-            .into_iter()
-            .fold(name, str::trim_end_matches)
-    }));
+    let mut listed = Vec::from_iter(rows.map(|name| name.trim_end_matches("_total")));
     names.sort_unstable();
     listed.sort_unstable();
     assert_eq!(listed, names);

@@ -2,8 +2,6 @@
 
 use std::fmt::Error;
 
-use prometheus_client::registry::Unit;
-
 use super::{All, Writer};
 
 impl All {
@@ -27,34 +25,23 @@ impl All {
             (labels, 1.0)
         });
         let help = "The path to a host through NATs, and why it is not direct; always 1";
-        to.gauges("path_info", help, None, rows)?;
+        to.gauges("path_info", help, rows)?;
         let addresses = info.contacts.iter().map(|it| (it.address.to_string(), it));
         let addresses: Vec<_> = addresses.collect();
         let rows = addresses.iter().map(|(address, contact)| {
             let is_up = contact.transport.is_some();
             ([("address", address.as_str())], f64::from(u8::from(is_up)))
         });
-        to.gauges(
-            "relay_up",
-            "Whether a relay answers at an address",
-            None,
-            rows,
-        )?;
+        to.gauges("relay_up", "Whether a relay answers at an address", rows)?;
         let help = "Datagrams forwarded between two other hosts";
-        to.counters("relayed_packets", help, None, [([], info.relayed_packets)])?;
+        to.counters("relayed_packets", help, [([], info.relayed_packets)])?;
         to.counters(
-            "relayed",
+            "relayed_bytes",
             "Bytes forwarded between two other hosts",
-            Some(Unit::Bytes),
             [([], info.relayed_bytes)],
         )?;
         let drops = info.drops.iter();
         let drops = drops.map(|(reason, count)| ([("reason", reason.as_str())], *count));
-        to.counters(
-            "path_drops",
-            "Datagrams of paths that were dropped",
-            None,
-            drops,
-        )
+        to.counters("path_drops", "Datagrams of paths that were dropped", drops)
     }
 }

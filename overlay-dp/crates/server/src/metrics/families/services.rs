@@ -20,7 +20,7 @@ impl All {
             (labels, 1.0)
         });
         let help = "A service, whose it is, and who serves its published ports; always 1";
-        to.gauges("service_info", help, None, rows)?;
+        to.gauges("service_info", help, rows)?;
         let rows = all.iter().flat_map(|(service, counts)| {
             let states = counts.iter().flatten().zip(["ready", "unready"]);
             states.map(|(count, state)| {
@@ -33,14 +33,14 @@ impl All {
             })
         });
         let help = "A service's tasks on all hosts, if this host is a manager or has a port in its network";
-        to.gauges("service_tasks", help, None, rows)?;
+        to.gauges("service_tasks", help, rows)?;
         let rows = all.iter().filter_map(|(service, _)| {
             let wanted = self.sources.task_counts.get(&service.name)?.desired_tasks;
             Some(([("service", service.name.as_str())], wanted as f64))
         });
         let help =
             "The tasks that Swarm wants a service to have, if this host is one of its managers";
-        to.gauges("service_wanted_tasks", help, None, rows)?;
+        to.gauges("service_wanted_tasks", help, rows)?;
         // A host that counts no tasks of a service may still balance to it in another of its networks.
         let balanced = all
             .iter()
@@ -63,6 +63,6 @@ impl All {
             })
         });
         let help = "New TCP connections that this host has balanced to a service, by outcome";
-        to.counters("service_connections", help, None, rows)
+        to.counters("service_connections", help, rows)
     }
 }
