@@ -42,6 +42,14 @@ pub async fn call<B: Serialize, A: DeserializeOwned>(
     parse(&fetch(instance, method, path, body).await?)
 }
 
+/// Sends a GET request, and parses the answer.
+///
+/// # Errors
+/// Returns the same errors as [`call`].
+pub async fn get<A: DeserializeOwned>(instance: &Instance, path: &str) -> Result<A> {
+    call(instance, Method::GET, path, None::<&()>).await
+}
+
 /// Sends a request, and returns the raw answer.
 ///
 /// # Errors

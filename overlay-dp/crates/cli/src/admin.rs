@@ -9,7 +9,7 @@ use overlay_api::Instance;
 use overlay_api::admin::{
     ClusterInfo, HostDetail, HostInfo, HostRemove, RecoverRequest, Recovery, Role,
 };
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::tokens::RotatedCa;
 
 use super::batch::Batch;
@@ -159,15 +159,14 @@ Examples:
 }
 
 pub(super) async fn host(instance: &Instance, json: bool, command: HostCommand) -> Result<()> {
-    let none = None::<&()>;
     let path = |host: &str| format!("/v1/hosts/{}", path_part(host));
     match command {
         HostCommand::Ls(listing) => {
-            let hosts: Vec<HostInfo> = call(instance, Method::GET, "/v1/hosts", none).await?;
+            let hosts: Vec<HostInfo> = get(instance, "/v1/hosts").await?;
             listing.print(json, &hosts, |it| it.name.clone(), render::admin::hosts)
         }
         HostCommand::Inspect { hosts } => {
-            let ask = async |host: &String| call(instance, Method::GET, &path(host), none).await;
+            let ask = async |host: &String| get(instance, &path(host)).await;
             let found: Batch<HostDetail> = Batch::of(&hosts, ask).await;
             found.print(json, render::admin::host_details)
         }
@@ -224,7 +223,7 @@ pub(super) async fn cluster(
     let none = None::<&()>;
     match command {
         ClusterCommand::Status => {
-            let info: ClusterInfo = call(instance, Method::GET, "/v1/cluster", none).await?;
+            let info: ClusterInfo = get(instance, "/v1/cluster").await?;
             print(json, &info, || render::admin::cluster(&info))
         }
         ClusterCommand::Backup { file } => backup::backup(instance, json, &file).await,

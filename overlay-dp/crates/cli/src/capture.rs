@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use hyper::Method;
-use overlay_api::client::{agent_runs, call};
+use overlay_api::client::{agent_runs, get};
 use overlay_api::{ContainerInfo, Instance, NetworkInfo, Status};
 use overlay_common::capture::MAX_SNAP;
 use overlay_core::model::is_same_name;
@@ -162,8 +161,7 @@ async fn wanted(instance: &Instance, args: &CaptureArgs) -> Result<Wanted> {
     let network = match &args.network {
         None => None,
         Some(name) => {
-            let networks: Vec<NetworkInfo> =
-                call(instance, Method::GET, "/v1/networks", None::<&()>).await?;
+            let networks: Vec<NetworkInfo> = get(instance, "/v1/networks").await?;
             let found = networks
                 .into_iter()
                 .find(|network| is_same_name(&network.name, name));
@@ -203,13 +201,12 @@ async fn wanted(instance: &Instance, args: &CaptureArgs) -> Result<Wanted> {
 }
 
 async fn status(instance: &Instance) -> Result<Status> {
-    call(instance, Method::GET, "/v1/status", None::<&()>).await
+    get(instance, "/v1/status").await
 }
 
 /// The containers on this host.
 async fn containers(instance: &Instance) -> Result<Vec<ContainerInfo>> {
-    let mut all: Vec<ContainerInfo> =
-        call(instance, Method::GET, "/v1/containers", None::<&()>).await?;
+    let mut all: Vec<ContainerInfo> = get(instance, "/v1/containers").await?;
     all.retain(|container| container.local.is_some());
     Ok(all)
 }

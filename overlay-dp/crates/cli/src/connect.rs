@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec};
 use overlay_core::model::{AllowedIp, is_same_name};
 
@@ -36,8 +36,7 @@ pub struct ConnectArgs {
 /// Gives the container one more interface.
 pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<ContainerInfo> {
     let name = &args.container;
-    let all: Vec<ContainerInfo> =
-        call(instance, Method::GET, "/v1/containers", None::<&()>).await?;
+    let all: Vec<ContainerInfo> = get(instance, "/v1/containers").await?;
     let here = || all.iter().filter_map(|c| Some((c, c.local.as_ref()?)));
     let mut called = here().filter(|(container, _)| is_same_name(&container.name, name));
     let (container, its) = called.next().with_context(|| {

@@ -7,11 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::HostInfo;
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::doctor::{Check, Level};
 use overlay_api::findings::{Finding, check_host};
 
@@ -92,7 +91,7 @@ async fn add_all_hosts(instance: &Instance, checks: &mut Vec<Check>) -> Result<V
             .iter_mut()
             .for_each(|check| check.text.insert_str(0, &format!("{host}: ")))
     };
-    let hosts: Vec<HostInfo> = call::<(), _>(instance, Method::GET, "/v1/hosts", None).await?;
+    let hosts: Vec<HostInfo> = get(instance, "/v1/hosts").await?;
     if let Some(own) = hosts.iter().find(|host| host.this) {
         name(checks, &own.name);
     }

@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::keys::{KeyInfo, SaInfo};
 
 use super::listing::Listing;
@@ -35,7 +35,7 @@ pub(super) async fn key(instance: &Instance, json: bool, command: KeyCommand) ->
     let none = None::<&()>;
     match command {
         KeyCommand::Ls(listing) => {
-            let mut all: Vec<KeyInfo> = call(instance, Method::GET, "/v1/keys", none).await?;
+            let mut all: Vec<KeyInfo> = get(instance, "/v1/keys").await?;
             // The table has no row for a host without keys, and -q follows the table.
             all.retain(|it| json || !it.inbound.is_empty() || it.outbound.is_some());
             listing.print(json, &all, |it| it.host_name.clone(), rows)

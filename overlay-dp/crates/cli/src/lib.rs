@@ -48,7 +48,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::FromArgMatches as _;
 use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::{
     ContainerInfo, ContainerRemove, Detach, Detached, FdbAdd, FdbRemove, FdbRow, Instance,
     NetworkDetail, NetworkInfo, Status, VtepInfo,
@@ -92,8 +92,6 @@ pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<Ex
 }
 
 async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
-    let get = Method::GET;
-    let none = None::<&()>;
     match command {
         Command::Attach(_)
         | Command::Trace(_)
@@ -107,7 +105,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         }
         Command::Detach(args) => detach(instance, json, &args).await,
         Command::Status => {
-            let status: Status = call(instance, get, "/v1/status", none).await?;
+            let status: Status = get(instance, "/v1/status").await?;
             print(json, &status, || render::status(&status))
         }
         Command::Version => version::version(instance, json).await,
@@ -126,7 +124,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
             all_hosts: true,
         } => verify::all_hosts(instance, json, repair).await,
         Command::Vtep(VtepCommand::Ls(listing)) => {
-            let vteps: Vec<VtepInfo> = call(instance, get, "/v1/vteps", none).await?;
+            let vteps: Vec<VtepInfo> = get(instance, "/v1/vteps").await?;
             listing.print(json, &vteps, |it| it.address, render::vteps)
         }
         Command::Network(command) => network(instance, json, command).await,
@@ -199,8 +197,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             })
         }
         NetworkCommand::Ls { labels, listing } => {
-            let mut networks: Vec<NetworkInfo> =
-                call(instance, Method::GET, "/v1/networks", none).await?;
+            let mut networks: Vec<NetworkInfo> = get(instance, "/v1/networks").await?;
             networks.retain(|network| labels.iter().all(|label| has_label(network, label)));
             listing.print(json, &networks, |it| it.name.clone(), render::networks)
         }
@@ -277,8 +274,7 @@ async fn container(instance: &Instance, json: bool, command: ContainerCommand) -
             })
         }
         ContainerCommand::Inspect { names } => {
-            let all: Vec<ContainerInfo> =
-                call(instance, Method::GET, "/v1/containers", None::<&()>).await?;
+            let all: Vec<ContainerInfo> = get(instance, "/v1/containers").await?;
             let ask = async |name: &String| {
                 let called = all
                     .iter()
@@ -301,7 +297,7 @@ async fn container(instance: &Instance, json: bool, command: ContainerCommand) -
             let mut all: Vec<ContainerInfo> = match network {
                 // A network that is not there is an error, and not an empty one.
                 Some(name) => network_detail(instance, &name).await?.containers,
-                None => call(instance, Method::GET, "/v1/containers", None::<&()>).await?,
+                None => get(instance, "/v1/containers").await?,
             };
             all.retain(|c| !local || c.local.is_some());
             listing.print(json, &all, |it| it.name.clone(), render::containers)
@@ -312,7 +308,7 @@ async fn container(instance: &Instance, json: bool, command: ContainerCommand) -
 async fn fdb(instance: &Instance, json: bool, command: FdbCommand) -> Result<()> {
     match command {
         FdbCommand::Show { network, listing } => {
-            let mut rows: Vec<FdbRow> = call(instance, Method::GET, "/v1/fdb", None::<&()>).await?;
+            let mut rows: Vec<FdbRow> = get(instance, "/v1/fdb").await?;
             if let Some(name) = network {
                 // One that is not there is an error, and not an empty one.
                 let network = plugins::network::find(instance, &name).await?;
@@ -358,7 +354,7 @@ fn has_label(network: &NetworkInfo, wanted: &str) -> bool {
 /// A network with its containers; an error when there is none.
 async fn network_detail(instance: &Instance, name: &str) -> Result<NetworkDetail> {
     let path = format!("/v1/networks/{}", path_part(name));
-    call(instance, Method::GET, &path, None::<&()>).await
+    get(instance, &path).await
 }
 
 /// One line of text for each.

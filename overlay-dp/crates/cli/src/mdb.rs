@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::mdb::MdbRow;
 
 use super::listing::Listing;
@@ -36,7 +35,7 @@ Examples:
 
 pub(super) async fn mdb(instance: &Instance, json: bool, command: MdbCommand) -> Result<()> {
     let MdbCommand::Show { network, listing } = command;
-    let mut rows: Vec<MdbRow> = call(instance, Method::GET, "/v1/mdb", None::<&()>).await?;
+    let mut rows: Vec<MdbRow> = get(instance, "/v1/mdb").await?;
     rows.retain(|row| network.as_ref().is_none_or(|name| *name == row.network));
     listing.print(json, &rows, |it| it.group, groups)
 }

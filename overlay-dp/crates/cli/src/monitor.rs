@@ -10,8 +10,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use futures_util::future::OptionFuture;
-use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::container::is_agents_container;
 use overlay_api::monitor::{DroppedFlow, FlowEnd};
 use overlay_api::{ContainerInfo, Instance};
@@ -93,8 +92,7 @@ impl MonitorArgs {
 
 pub(super) async fn monitor(instance: &Instance, json: bool, args: MonitorArgs) -> Result<()> {
     if let Some(wanted) = &args.container {
-        let all: Vec<ContainerInfo> =
-            call::<(), _>(instance, Method::GET, "/v1/containers", None).await?;
+        let all: Vec<ContainerInfo> = get(instance, "/v1/containers").await?;
         let mut names = all
             .iter()
             .flat_map(|container| container.service.iter().chain([&container.name]));

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::findings::{Code, Finding};
 use overlay_api::{ContainerInfo, Instance};
 use overlay_core::policy::labels::looks_like_ours;
@@ -27,10 +26,7 @@ struct Listed {
 
 /// Returns `None` if podman has attached no container here, or doesn't answer.
 pub async fn ignored_labels(instance: &Instance) -> Option<Vec<Finding>> {
-    let attached: Vec<ContainerInfo> =
-        call::<(), _>(instance, Method::GET, "/v1/attachments", None)
-            .await
-            .ok()?;
+    let attached: Vec<ContainerInfo> = get(instance, "/v1/attachments").await.ok()?;
     attached
         .iter()
         .flat_map(|container| &container.local)

@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write as _};
 use anyhow::{Result, bail};
 use clap::Args;
 use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::services::ServiceDetail;
 use overlay_api::{InUse, Instance, NetworkInfo};
 
@@ -30,8 +30,8 @@ pub struct PruneArgs {
 /// Removes the networks that nothing uses on any host.
 pub async fn prune(instance: &Instance, json: bool, args: PruneArgs) -> Result<()> {
     let none = None::<&()>;
-    let networks: Vec<NetworkInfo> = call(instance, Method::GET, "/v1/networks", none).await?;
-    let services: Vec<ServiceDetail> = call(instance, Method::GET, "/v1/services", none).await?;
+    let networks: Vec<NetworkInfo> = get(instance, "/v1/networks").await?;
+    let services: Vec<ServiceDetail> = get(instance, "/v1/services").await?;
     let served: BTreeSet<&str> = services
         .iter()
         .map(|it| it.service.network.as_str())

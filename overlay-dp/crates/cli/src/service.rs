@@ -9,7 +9,7 @@ use anyhow::Result;
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
@@ -174,9 +174,8 @@ pub(super) async fn service(
 ) -> Result<()> {
     let none = None::<&()>;
     let path = |name: &str| format!("/v1/services/{}", path_part(name));
-    let detail = async |name: &String| -> Result<ServiceDetail> {
-        call(instance, Method::GET, &path(name), none).await
-    };
+    let detail =
+        async |name: &String| -> Result<ServiceDetail> { get(instance, &path(name)).await };
     match command {
         ServiceCommand::Create {
             name,
@@ -226,7 +225,7 @@ pub(super) async fn service(
             print(json, &updated, || one(&updated))
         }
         ServiceCommand::Ls(listing) => {
-            let all: Vec<ServiceDetail> = call(instance, Method::GET, "/v1/services", none).await?;
+            let all: Vec<ServiceDetail> = get(instance, "/v1/services").await?;
             listing.print(json, &all, |it| it.service.name.clone(), rows)
         }
         ServiceCommand::Ps { names, listing } => {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use hyper::Method;
 use overlay_api::admin::TokenRequest;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::tokens::{LimitedTokenInfo, NewToken, TokenCreate};
 use overlay_api::{Instance, TokenInfo};
 use time::OffsetDateTime;
@@ -104,8 +104,7 @@ pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand
             })
         }
         TokenCommand::Ls(listing) => {
-            let all: Vec<LimitedTokenInfo> =
-                call(instance, Method::GET, "/v1/tokens", none).await?;
+            let all: Vec<LimitedTokenInfo> = get(instance, "/v1/tokens").await?;
             listing.print(json, &all, |token| token.id.clone(), tokens)
         }
         TokenCommand::Rm { ids } => {

@@ -14,9 +14,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use crossterm::event::{self, Event};
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::overview::Overview;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
@@ -101,7 +100,7 @@ pub async fn top(instance: &Instance, json: bool, args: TopArgs) -> Result<()> {
 }
 
 async fn look(instance: &Instance) -> Result<Overview> {
-    call(instance, Method::GET, "/v1/overview", None::<&()>).await
+    get(instance, "/v1/overview").await
 }
 
 /// Prints one snapshot. Its rates need two overviews.

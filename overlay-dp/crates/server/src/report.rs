@@ -7,10 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use hyper::Method;
 use overlay_agent::with_firewall;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::container::is_agents_container;
 use overlay_docker::installation::NAME;
 use overlay_docker_api::Client;
@@ -55,7 +54,7 @@ pub async fn collect(instance: &Instance, limit: usize) -> String {
         ("log", log().boxed()),
     ];
     for route in ROUTES {
-        let response = call::<(), Value>(instance, Method::GET, route, None);
+        let response = get::<Value>(instance, route);
         sections.push((
             route,
             async { Ok(format!("{:#}", response.await?)) }.boxed(),

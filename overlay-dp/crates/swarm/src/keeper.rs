@@ -10,8 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, bail};
-use hyper::Method;
-use overlay_api::client::{agent_runs, call};
+use overlay_api::client::{agent_runs, get};
 use overlay_api::{Instance, Status};
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::installation::{INVITATION_FILE, NAME, secret_references};
@@ -150,11 +149,7 @@ async fn check_plugin(client: &Client, instance: &Instance, since: Instant) -> R
         return Ok(fs::write(READY_FILE, "")?);
     }
     if since.elapsed() > PLUGIN_TIMEOUT {
-        let status = timeout(
-            REACTION_TIMEOUT,
-            call::<(), Status>(instance, Method::GET, "/v1/status", None),
-        )
-        .await??;
+        let status = timeout(REACTION_TIMEOUT, get::<Status>(instance, "/v1/status")).await??;
         if let Some(problem) = status
             .swarm_problems
             .iter()

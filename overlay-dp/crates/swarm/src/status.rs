@@ -4,11 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::{HostInfo, VerifyRequest};
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::findings::{Code, Finding};
 use overlay_api::swarm::{AgentState, NodeStatus, SwarmNetwork, SwarmStatus};
 use overlay_docker::installation::service;
@@ -49,10 +48,7 @@ async fn missing_managers(socket: &Path, instance: &Instance) -> Option<String> 
     if !info.lacks_leader() {
         return None;
     }
-    let hosts = timeout(
-        JOB_TIMEOUT,
-        call::<(), Vec<HostInfo>>(instance, Method::GET, "/v1/hosts", None),
-    );
+    let hosts = timeout(JOB_TIMEOUT, get::<Vec<HostInfo>>(instance, "/v1/hosts"));
     let hosts = hosts.await.ok().and_then(Result::ok).unwrap_or_default();
     let missing = hosts
         .iter()

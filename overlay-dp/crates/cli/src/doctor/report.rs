@@ -7,10 +7,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, stream};
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::HostInfo;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::doctor::{Check, Level};
 
 use crate::visible::visible;
@@ -23,13 +22,7 @@ const CONCURRENCY: usize = 32;
 /// Returns the hosts' parts, with the host's name before each line. Adds a problem for each one that is missing.
 pub async fn of_hosts(instance: &Instance, hosts: &[HostInfo], checks: &mut Vec<Check>) -> String {
     let fetch = async |host: &HostInfo| {
-        call::<(), String>(
-            instance,
-            Method::GET,
-            &format!("/v1/hosts/{}/report", host.id),
-            None,
-        )
-        .await
+        get::<String>(instance, &format!("/v1/hosts/{}/report", host.id)).await
     };
     let parts: Vec<_> = stream::iter(hosts)
         .map(fetch)

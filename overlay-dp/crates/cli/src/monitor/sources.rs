@@ -8,7 +8,7 @@ use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::HostInfo;
 use overlay_api::all_hosts::ONLY_MANAGERS;
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::monitor::{DroppedFlow, DroppedFlows, MonitorRequest};
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
@@ -53,7 +53,7 @@ pub async fn watch(instance: &Instance, all_hosts: bool, batches: Sender<Batch>)
 async fn watch_all(instance: &Instance, batches: Sender<Batch>) -> Result<()> {
     let mut tasks = HashMap::new();
     loop {
-        let hosts: Vec<HostInfo> = call::<(), _>(instance, Method::GET, "/v1/hosts", None).await?;
+        let hosts: Vec<HostInfo> = get(instance, "/v1/hosts").await?;
         ensure!(
             hosts.iter().any(|host| host.this && host.manager),
             ONLY_MANAGERS

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use hyper::Method;
 use ipnetwork::{IpNetwork, Ipv6Network};
-use overlay_api::client::call;
+use overlay_api::client::{call, get};
 use overlay_api::{Instance, NetworkDetail, NetworkInfo};
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{Multicast, Name};
@@ -132,13 +132,13 @@ async fn create(instance: &Instance, name: &Name, make: &Make) -> Result<Network
 pub async fn find(instance: &Instance, name: &str) -> Result<NetworkInfo> {
     // The list has almost every network. The request for a single one is slower, because it may ask
     // other hosts for its endpoints.
-    let known: Vec<NetworkInfo> = call(instance, Method::GET, "/v1/networks", None::<&()>).await?;
+    let known: Vec<NetworkInfo> = get(instance, "/v1/networks").await?;
     if let Some(network) = known.into_iter().find(|network| network.name == name) {
         return Ok(network);
     }
     let name: Name = name.parse()?;
     let path = format!("/v1/networks/{name}");
-    let detail: NetworkDetail = call(instance, Method::GET, &path, None::<&()>).await?;
+    let detail: NetworkDetail = get(instance, &path).await?;
     Ok(detail.network)
 }
 

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::get;
 use overlay_api::policies::PolicyDefault;
 use overlay_api::{Instance, NetworkInfo};
 use overlay_core::model::{INGRESS_LABEL, Ingress, overlap};
@@ -132,13 +131,8 @@ pub async fn compare(
 
 /// The options that commands can change, as the agent has them now.
 async fn current_options(instance: &Instance, name: &str) -> Option<BTreeMap<String, String>> {
-    let networks: Vec<NetworkInfo> = call::<(), _>(instance, Method::GET, "/v1/networks", None)
-        .await
-        .ok()?;
-    let defaults: Vec<PolicyDefault> =
-        call::<(), _>(instance, Method::GET, "/v1/policy-defaults", None)
-            .await
-            .ok()?;
+    let networks: Vec<NetworkInfo> = get(instance, "/v1/networks").await.ok()?;
+    let defaults: Vec<PolicyDefault> = get(instance, "/v1/policy-defaults").await.ok()?;
     let network = networks.iter().find(|network| network.name == name)?;
     let options = [
         (

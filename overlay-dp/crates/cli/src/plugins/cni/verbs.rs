@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hyper::Method;
 use overlay_api::attachments::AttachmentCheck;
-use overlay_api::client::{agent_runs, call};
+use overlay_api::client::{agent_runs, call, get};
 use overlay_api::{Attachment, AttachmentRef, ContainerInfo, Instance};
 use serde_json::Value;
 
@@ -102,7 +102,7 @@ pub async fn gc(config: &Config) -> Result<()> {
     let valid = valid(config)?;
     let instance = config.instance()?;
     must_run(&instance).await?;
-    let all: Vec<ContainerInfo> = call(&instance, Method::GET, "/v1/attachments", None::<&()>)
+    let all: Vec<ContainerInfo> = get(&instance, "/v1/attachments")
         .await
         .map_err(|error| Error::refused(&error))?;
     let mut failed = Vec::new();
