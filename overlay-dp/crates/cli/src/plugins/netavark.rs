@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 use super::network::{Make, find_or_make, gateways, on_link};
 use super::ports::{PortMapping, attach, published};
 use super::{block_on, offline};
+use crate::render::families;
 use routes::Route;
 
 const API_VERSION: &str = "1.0.0";
@@ -204,7 +205,7 @@ async fn create(mut described: Value) -> Result<Value> {
     let make = network.make()?;
     let ours = find_or_make(&network.instance()?, &network.ours()?, &make).await?;
     let wanted = network.subnets.iter().flatten().map(|wanted| wanted.subnet);
-    let known = |wanted: &IpNetwork| subnets(&ours).any(|(subnet, _)| subnet == *wanted);
+    let known = |wanted: &IpNetwork| families(&ours).any(|(subnet, _)| subnet == *wanted);
     if let Some(other) = wanted.into_iter().find(|wanted| !known(wanted)) {
         bail!(
             "network '{}' has subnet {}, not {other}: omit --subnet",
@@ -224,7 +225,7 @@ async fn create(mut described: Value) -> Result<Value> {
     if make.ipv6 && !subnets_have_ipv6(&ours) {
         bail!("network '{}' has no IPv6: omit --ipv6", ours.name);
     }
-    let subnets: Vec<Value> = subnets(&ours)
+    let subnets: Vec<Value> = families(&ours)
         .map(|(subnet, gateway)| json!({ "subnet": subnet, "gateway": gateway }))
         .collect();
     described["subnets"] = subnets.into();
@@ -241,13 +242,8 @@ async fn create(mut described: Value) -> Result<Value> {
     Ok(described)
 }
 
-fn subnets(network: &NetworkInfo) -> impl Iterator<Item = (IpNetwork, IpAddr)> {
-    let second = network.ipv6.map(|family| (family.subnet, family.gateway));
-    std::iter::once((network.subnet, network.gateway)).chain(second)
-}
-
 fn subnets_have_ipv6(network: &NetworkInfo) -> bool {
-    subnets(network).any(|(subnet, _)| subnet.is_ipv6())
+    families(network).any(|(subnet, _)| subnet.is_ipv6())
 }
 
 /// The request of `setup` and `teardown`.

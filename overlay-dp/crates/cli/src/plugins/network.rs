@@ -11,6 +11,8 @@ use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{Multicast, Name};
 use serde::Deserialize;
 
+use crate::render::families;
+
 /// How to create the network if it doesn't exist. All hosts may have the same configuration: the
 /// first one that needs the network creates it.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -52,8 +54,7 @@ impl Make {
 
     /// The fields that have no effect, because the existing network differs. One line each.
     pub fn differences(&self, network: &NetworkInfo) -> Vec<String> {
-        let second = network.ipv6.map(|family| family.subnet);
-        let subnets: Vec<IpNetwork> = [network.subnet].into_iter().chain(second).collect();
+        let subnets: Vec<IpNetwork> = families(network).map(|(subnet, _)| subnet).collect();
         let has_subnet = |wanted: &IpNetwork| {
             let base = |subnet: &IpNetwork| (subnet.network(), subnet.prefix());
             subnets.iter().any(|it| base(it) == base(wanted))
@@ -144,14 +145,12 @@ pub async fn find(instance: &Instance, name: &str) -> Result<NetworkInfo> {
 
 /// The network's gateways, IPv4 first.
 pub fn gateways(network: &NetworkInfo) -> impl Iterator<Item = IpAddr> {
-    std::iter::once(network.gateway).chain(network.ipv6.map(|family| family.gateway))
+    families(network).map(|(_, gateway)| gateway)
 }
 
 /// The address with its prefix length, and the gateway of the same family. Returns `None` if the
 /// address is not in a subnet of the network, such as a link-local one.
 pub fn on_link(network: &NetworkInfo, ip: IpAddr) -> Option<(IpNetwork, IpAddr)> {
-    let second = network.ipv6.map(|family| (family.subnet, family.gateway));
-    let mut families = std::iter::once((network.subnet, network.gateway)).chain(second);
-    let (subnet, gateway) = families.find(|(subnet, _)| subnet.contains(ip))?;
+    let (subnet, gateway) = families(network).find(|(subnet, _)| subnet.contains(ip))?;
     Some((IpNetwork::new(ip, subnet.prefix()).ok()?, gateway))
 }
