@@ -1,23 +1,23 @@
 //! Netlink notifications about links, addresses, routes and neighbours.
 
 use std::future::Future;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use futures_util::{Stream, StreamExt, stream};
 use ipnetwork::IpNetwork;
 use overlay_core::model::MacAddr;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::proto::sys::AsyncSocket;
 use tokio::sync::mpsc::{self, Receiver, Sender, error::TrySendError};
 
 use crate::addresses::address;
 use crate::interface_config::{is_named_like_ours, route_config};
 use crate::nexthop::usable_mac;
-use crate::routes::ip;
+use crate::routes::destination;
 use crate::shapers::is_shaper;
 use crate::{Error, InterfaceNames, LinkInfo, Result};
 
@@ -252,19 +252,7 @@ fn route(message: &RouteMessage) -> Option<HostEvent> {
     if message.header.flags.contains(RouteFlags::Cloned) {
         return None;
     }
-    let to = message.attributes.iter().find_map(|a| match a {
-        RouteAttribute::Destination(address) => ip(address),
-        _ => None,
-    });
-    // A default route has no destination attribute.
-    let any = match message.header.address_family {
-        AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        _ => return None,
-    };
-    let len = message.header.destination_prefix_length;
-    let to = IpNetwork::new(to.unwrap_or(any), len).ok()?;
-    Some(HostEvent::Route(to))
+    destination(message).map(HostEvent::Route)
 }
 
 #[cfg(test)]

@@ -4,18 +4,16 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use overlay_core::model::MacAddr;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::{
-    RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
-};
+use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 
 use crate::error::errno;
 use crate::link::mac;
 use crate::paths::Neighbour;
-use crate::routes::ip;
+use crate::route_lookup::lookup_request;
+use crate::routes::{gateway, interfaces, mtu};
 use crate::{Error, Framing, Netlink, Result};
 
 /// The next hop on the way to a VTEP.
@@ -50,9 +48,8 @@ impl Netlink {
             RouteType::Local => return Err(Error::LocalDestination(dst)),
             _ => return Err(Error::NoRoute(dst)),
         }
-        let way = Way::of(&route);
-        let ifindex = way.interface.ok_or(Error::NoRoute(dst))?;
-        let gateway_or_dst = way.gateway.unwrap_or(dst);
+        let ifindex = interfaces(&route).next().ok_or(Error::NoRoute(dst))?;
+        let gateway_or_dst = gateway(&route.attributes).unwrap_or(dst);
         let link = self
             .link_by_index(ifindex)
             .await?
@@ -77,7 +74,7 @@ impl Netlink {
             src_mac,
             dst_mac,
             link_mtu: link.mtu,
-            route_mtu: way.mtu,
+            route_mtu: mtu(&route),
         })
     }
 
@@ -103,21 +100,10 @@ impl Netlink {
     }
 
     async fn route(&self, dst: IpAddr, src: IpAddr) -> Result<RouteMessage> {
-        let mut message = match (dst, src) {
-            (IpAddr::V4(dst), IpAddr::V4(src)) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
-                .destination_prefix(dst, 32)
-                .source_prefix(src, 32)
-                .build(),
-            (IpAddr::V6(dst), IpAddr::V6(src)) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
-                .destination_prefix(dst, 128)
-                .source_prefix(src, 128)
-                .build(),
-            _ => return Err(Error::NoRoute(dst)),
-        };
-        // The builder sets these for adding a route. A lookup must not have them.
-        message.header.table = 0;
-        message.header.protocol = Default::default();
-        message.header.kind = Default::default();
+        if dst.is_ipv4() != src.is_ipv4() {
+            return Err(Error::NoRoute(dst));
+        }
+        let message = lookup_request(dst, Some(src));
         match Box::pin(self.handle.route().get(message).execute())
             .try_next()
             .await
@@ -145,39 +131,6 @@ impl Netlink {
         found
             .map(|message| message.is_some())
             .map_err(|e| Error::netlink("list the addresses", e))
-    }
-}
-
-struct Way {
-    interface: Option<u32>,
-    gateway: Option<IpAddr>,
-    mtu: Option<u32>,
-}
-
-impl Way {
-    fn of(route: &RouteMessage) -> Way {
-        let mut way = Way {
-            interface: None,
-            gateway: None,
-            mtu: None,
-        };
-        for attribute in &route.attributes {
-            match attribute {
-                RouteAttribute::Oif(index) => way.interface = Some(*index),
-                RouteAttribute::Gateway(address) => way.gateway = ip(address),
-                // An IPv4 route with an IPv6 gateway.
-                RouteAttribute::Via(RouteVia::Inet6(ip)) => way.gateway = Some(IpAddr::V6(*ip)),
-                RouteAttribute::Via(RouteVia::Inet(ip)) => way.gateway = Some(IpAddr::V4(*ip)),
-                RouteAttribute::Metrics(metrics) => {
-                    way.mtu = metrics.iter().find_map(|metric| match metric {
-                        RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-                        _ => None,
-                    });
-                }
-                _ => {}
-            }
-        }
-        way
     }
 }
 

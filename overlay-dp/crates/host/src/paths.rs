@@ -3,23 +3,23 @@
 //! The kernel chooses among them by a hash of each flow. Its answer to a route lookup is the choice
 //! for one flow only, so this module reads the routes themselves.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use futures_util::{StreamExt, TryStreamExt};
 use overlay_core::model::MacAddr;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{
-    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopFlags, RouteType, RouteVia,
+    RouteAttribute, RouteFlags, RouteMessage, RouteNextHopFlags, RouteType,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::error::errno;
 use crate::nexthop::usable_mac;
-use crate::routes::ip;
+use crate::route_lookup::lookup_request;
+use crate::routes::{gateway, mtu};
 use crate::{Error, Netlink, Result};
 
 /// A path to a VTEP.
@@ -74,21 +74,10 @@ impl Netlink {
 
     /// The route as it is in the table, not the kernel's choice for one flow.
     async fn matching_route(&self, dst: IpAddr, src: IpAddr) -> Option<RouteMessage> {
-        let mut message = match (dst, src) {
-            (IpAddr::V4(dst), IpAddr::V4(src)) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(dst, 32)
-                .source_prefix(src, 32)
-                .build(),
-            (IpAddr::V6(dst), IpAddr::V6(src)) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(dst, 128)
-                .source_prefix(src, 128)
-                .build(),
-            _ => return None,
-        };
-        // The builder sets these for adding a route. A lookup must not have them.
-        message.header.table = 0;
-        message.header.protocol = Default::default();
-        message.header.kind = Default::default();
+        if dst.is_ipv4() != src.is_ipv4() {
+            return None;
+        }
+        let mut message = lookup_request(dst, Some(src));
         message.header.flags = RouteFlags::FibMatch;
         let request = self.handle.route().get(message);
         Box::pin(request.execute()).try_next().await.ok().flatten()
@@ -161,30 +150,11 @@ fn state_of(message: &NeighbourMessage) -> Neighbour {
 }
 
 fn paths_of(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
-    let gateway = |attributes: &[RouteAttribute]| {
-        attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(address) => ip(address),
-            // An IPv4 route with an IPv6 gateway.
-            RouteAttribute::Via(RouteVia::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-            RouteAttribute::Via(RouteVia::Inet(ip)) => Some(IpAddr::V4(*ip)),
-            _ => None,
-        })
-    };
-    let mtu = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
-                RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-                _ => None,
-            }),
-            _ => None,
-        });
     let path = |ifindex, attributes: &[RouteAttribute], weight| UnderlayPath {
         ifindex,
         gateway_or_dst: gateway(attributes).unwrap_or(dst),
         weight,
-        mtu,
+        mtu: mtu(route),
         is_dead: false,
     };
     let mut paths = Vec::new();

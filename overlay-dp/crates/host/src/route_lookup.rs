@@ -28,23 +28,9 @@ impl Netlink {
     /// # Errors
     /// Fails if the kernel can't be queried.
     pub async fn look_up_route(&self, to: IpAddr, from: Option<(IpAddr, u32)>) -> Result<Routed> {
-        let (family, bits) = match to {
-            IpAddr::V4(_) => (AddressFamily::Inet, 32),
-            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-        };
-        let mut message = RouteMessage::default();
-        message.header.address_family = family;
-        message.header.destination_prefix_length = bits;
-        message
-            .attributes
-            .push(RouteAttribute::Destination(to.into()));
-        if let Some((source, index)) = from {
-            message.header.source_prefix_length = bits;
-            message.attributes.extend([
-                RouteAttribute::Source(source.into()),
-                RouteAttribute::Iif(index),
-            ]);
-        }
+        let mut message = lookup_request(to, from.map(|(source, _)| source));
+        let input = from.map(|(_, index)| RouteAttribute::Iif(index));
+        message.attributes.extend(input);
         let request = self.handle.route().get(message);
         match Box::pin(request.execute()).try_next().await {
             Ok(Some(route)) => Ok(match (route.header.kind, interfaces(&route).next()) {
@@ -59,4 +45,22 @@ impl Netlink {
             Ok(None) | Err(_) => Ok(Routed::Nowhere),
         }
     }
+}
+
+/// The request for the route to `to`. The `source` must be of the same address family.
+pub(crate) fn lookup_request(to: IpAddr, source: Option<IpAddr>) -> RouteMessage {
+    let (family, bits) = match to {
+        IpAddr::V4(_) => (AddressFamily::Inet, 32),
+        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+    };
+    // `RouteMessageBuilder` sets a table, a protocol and a type, which a lookup must not have.
+    let mut message = RouteMessage::default();
+    message.header.address_family = family;
+    message.header.destination_prefix_length = bits;
+    message.attributes = vec![RouteAttribute::Destination(to.into())];
+    if let Some(ip) = source {
+        message.header.source_prefix_length = bits;
+        message.attributes.push(RouteAttribute::Source(ip.into()));
+    }
+    message
 }

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
@@ -166,6 +166,29 @@ pub(crate) fn destination(route: &RouteMessage) -> Option<IpNetwork> {
         }
     }
     IpNetwork::new(destination?, route.header.destination_prefix_length).ok()
+}
+
+/// The gateway among the attributes of a route, or of one of its next hops.
+pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+    attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(address) => ip(address),
+        // An IPv4 route with an IPv6 gateway.
+        RouteAttribute::Via(RouteVia::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+        RouteAttribute::Via(RouteVia::Inet(ip)) => Some(IpAddr::V4(*ip)),
+        _ => None,
+    })
+}
+
+/// The route's MTU in bytes, if it has one.
+pub(crate) fn mtu(route: &RouteMessage) -> Option<u32> {
+    let mut attributes = route.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
+            RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
+            _ => None,
+        }),
+        _ => None,
+    })
 }
 
 /// The destination that a rule sends to another table than main, if it names one.
