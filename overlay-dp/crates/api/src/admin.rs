@@ -44,7 +44,6 @@ pub struct HostInfo {
     /// Whether it is the host that answers this request.
     pub this: bool,
     /// Its last known version of overlay-dp.
-    #[serde(default)]
     pub version: Option<String>,
     /// Whether that version is too old for newer features, which wait until all hosts support them.
     #[serde(default)]
@@ -70,7 +69,6 @@ pub struct HostDetail {
     pub gossip_port: u16,
     /// Expiry of its certificate, in seconds since 1970. For another host, that of its latest
     /// connection to this one, if any.
-    #[serde(default)]
     pub certificate_end: Option<u64>,
     /// The addresses that are leased to it.
     pub addresses: Vec<HostAddresses>,
@@ -131,7 +129,6 @@ pub struct ClusterInfo {
     #[serde(default)]
     pub problems: Vec<String>,
     /// The newest backup that this host has made by itself, if it is a manager.
-    #[serde(default)]
     pub backup: Option<BackupInfo>,
     /// Managers that can't store changes, for example because of a full disk, by name, with the
     /// reason. They count as failed.
@@ -141,7 +138,6 @@ pub struct ClusterInfo {
     #[serde(default)]
     pub conflicts: Vec<Conflict>,
     /// What the last restore or recovery on this host has done, since its agent started.
-    #[serde(default)]
     pub last_recovery: Option<Recovery>,
     /// Whether `cluster rotate-ca` has begun and not ended, so that two CAs are trusted.
     #[serde(default)]
@@ -150,7 +146,6 @@ pub struct ClusterInfo {
     #[serde(default)]
     pub encryption: bool,
     /// NAT traversal, if it is on.
-    #[serde(default)]
     pub nat_traversal: Option<crate::nat_traversal::NatTraversalInfo>,
     /// Version of this host's copy of the cluster state: `epoch.index`.
     pub version: String,

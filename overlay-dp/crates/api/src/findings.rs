@@ -28,7 +28,6 @@ pub struct Finding {
     /// The endpoint, network, interface or other object that it concerns.
     pub subject: String,
     /// The host of the cluster that it concerns, if it is about a whole host.
-    #[serde(default)]
     pub host: Option<HostId>,
     /// What is wrong with the subject. It includes a remedy if that depends on the case.
     pub problem: String,

@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct MonitorRequest {
     /// [`DroppedFlows::next`] of the last response. Absent in the first request.
-    #[serde(default)]
     pub after: Option<u64>,
 }
 
@@ -40,7 +39,6 @@ pub struct DroppedFlow {
     /// The destination.
     pub to: FlowEnd,
     /// The DNS name from which the source has got the destination's address, if it is known.
-    #[serde(default)]
     pub domain: Option<String>,
     /// `tcp`, `udp`, `sctp`, `icmp`, another IP protocol's number, `ip` if options hide that, `arp`,
     /// `ethernet`, or `dns` for a query that was refused.
@@ -59,7 +57,6 @@ pub struct FlowEnd {
     /// The name of the container, if it is one.
     pub name: Option<String>,
     /// The service that the container belongs to.
-    #[serde(default)]
     pub service: Option<String>,
     /// The MAC address in the frame.
     pub mac: Option<MacAddr>,

@@ -51,7 +51,6 @@ pub struct NatTraversalInfo {
     /// This host's own UDP port.
     pub local_port: Option<u16>,
     /// This host's TCP port, if it is a relay.
-    #[serde(default)]
     pub listener: Option<RelayListener>,
     /// This host's contact with the relays, other than itself.
     pub contacts: Vec<RelayContact>,

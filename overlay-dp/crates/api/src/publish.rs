@@ -64,7 +64,6 @@ impl From<Protocol> for PortProtocol {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Publish {
     /// The host's address; all its addresses if absent.
-    #[serde(default)]
     pub host_ip: Option<IpAddr>,
     /// The host's first port.
     pub host_port: u16,

@@ -41,7 +41,6 @@ pub struct ServiceInfo {
     #[serde(default)]
     pub balancing: Balancing,
     /// Set if it belongs to Docker Swarm.
-    #[serde(default)]
     pub swarm: Option<SwarmInfo>,
 }
 

@@ -26,7 +26,6 @@ pub struct TraceRequest {
     /// Length of the IP packet in bytes; a small one by default.
     pub size: Option<u16>,
     /// To which receivers a TCP trace ends with a real connection. Without it, nothing is sent.
-    #[serde(default)]
     pub connect: Option<Connect>,
 }
 
@@ -81,10 +80,8 @@ pub struct Trace {
     #[serde(default)]
     pub paths: Vec<Path>,
     /// The receiving service. For a name that doesn't resolve, it is the one that was probably meant.
-    #[serde(default)]
     pub service: Option<String>,
     /// The real connection, if one was asked for.
-    #[serde(default)]
     pub connection: Option<Connection>,
     /// The result in one sentence, with the remedy.
     #[serde(default)]
@@ -164,7 +161,6 @@ pub struct Step {
     #[serde(default)]
     pub unchecked: Vec<String>,
     /// Why a connection fails here, as a clause for the conclusion. A good step may have one too, as when nothing listens.
-    #[serde(default)]
     pub cause: Option<String>,
 }
 

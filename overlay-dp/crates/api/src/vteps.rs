@@ -33,7 +33,6 @@ pub struct VtepInfo {
     /// The interface it is reached through.
     pub interface: Option<String>,
     /// The path through NATs, if that host or this one is behind NAT.
-    #[serde(default)]
     pub path: Option<PathInfo>,
 }
 

@@ -186,7 +186,6 @@ pub(super) struct Arrival {
     #[serde(default)]
     pub sealed: bool,
     /// The rest of the inner packet's headers.
-    #[serde(default)]
     pub flow: Option<Flow>,
 }
 

@@ -58,7 +58,6 @@ pub struct Request {
     /// What the agent is to run.
     pub release: Release,
     /// The reference of the release's image if it is not from a registry: see [`image`].
-    #[serde(default)]
     pub loaded: Option<String>,
     /// Which address it is to use.
     pub underlay: Underlay,
@@ -148,10 +147,8 @@ pub struct Details {
     /// The address for the containers' traffic.
     pub address: Option<IpAddr>,
     /// The release of the node's image. It is missing if the image is too old to report it.
-    #[serde(default)]
     pub version: Option<String>,
     /// The release of an agent that would be replaced.
-    #[serde(default)]
     pub agent_version: Option<String>,
     /// The node's `--data-path-addr` in Swarm.
     pub data_path: Option<IpAddr>,
@@ -171,7 +168,6 @@ pub struct Details {
     /// Whether another program has the port for ESP.
     pub is_esp_port_taken: bool,
     /// The result of [`Step::Work`].
-    #[serde(default)]
     pub findings: Option<Findings>,
 }
 

@@ -118,13 +118,11 @@ pub(super) fn understand(text: &[u8]) {
 #[derive(Debug, Deserialize)]
 struct Network {
     name: String,
-    #[serde(default)]
     subnets: Option<Vec<Subnet>>,
     #[serde(default)]
     ipv6_enabled: bool,
     #[serde(default)]
     internal: bool,
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
     ipam_options: Option<BTreeMap<String, String>>,
     network_interface: Option<String>,
@@ -251,7 +249,6 @@ fn subnets_have_ipv6(network: &NetworkInfo) -> bool {
 struct Exec {
     container_name: String,
     container_id: String,
-    #[serde(default)]
     port_mappings: Option<Vec<PortMapping>>,
     network: Network,
     network_options: NetworkOptions,
@@ -259,12 +256,9 @@ struct Exec {
 
 #[derive(Debug, Deserialize)]
 struct NetworkOptions {
-    #[serde(default)]
     aliases: Option<Vec<String>>,
     interface_name: String,
-    #[serde(default)]
     static_ips: Option<Vec<IpAddr>>,
-    #[serde(default)]
     static_mac: Option<MacAddr>,
     options: Option<BTreeMap<String, String>>,
 }

@@ -21,7 +21,6 @@ pub struct PortMapping {
     #[serde(default, alias = "hostIP")]
     host_ip: String,
     /// Number of consecutive ports; one if absent.
-    #[serde(default)]
     range: Option<u16>,
 }
 

@@ -122,7 +122,6 @@ pub struct DockerEndpoint {
     pub allow_prefixes: Vec<IpNetwork>,
     /// The identity of the cluster's network. `None` if release 0.2.0 or earlier has created the
     /// endpoint.
-    #[serde(default)]
     pub network_id: Option<NetworkId>,
     /// See [`Endpoint::assigned`](overlay_core::model::Endpoint::assigned). A port that is created again keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
