@@ -41,12 +41,14 @@ pub(crate) enum Lifetime {
 impl Netlink {
     /// The addresses of global scope, in the kernel's order: primary ones first.
     pub(crate) async fn global_addresses(&self) -> Result<Vec<Address>> {
-        let messages = self.handle.address().get().execute();
-        let messages: Vec<AddressMessage> = messages
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the addresses", e))?;
+        let messages = self.address_messages().await?;
         Ok(messages.iter().filter_map(global).collect())
+    }
+
+    /// All addresses of all interfaces.
+    pub(crate) async fn address_messages(&self) -> Result<Vec<AddressMessage>> {
+        let messages = self.handle.address().get().execute().try_collect().await;
+        messages.map_err(|e| Error::netlink("list the addresses", e))
     }
 }
 

@@ -1,12 +1,11 @@
 //! The host's network configuration as text, for bug reports from hosts without `ip`.
 
-use futures_util::TryStreamExt as _;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::RouteAttribute;
 
 use crate::addresses::address;
 use crate::routes::{destination, ip};
-use crate::{Error, InterfaceNames, LinkInfo, Netlink, Result};
+use crate::{InterfaceNames, LinkInfo, Netlink, Result};
 
 impl Netlink {
     /// A line for each interface, and for each of its addresses.
@@ -14,9 +13,7 @@ impl Netlink {
     /// # Errors
     /// Fails if the kernel can't be queried.
     pub async fn describe_interfaces(&self) -> Result<String> {
-        let addresses = self.handle.address().get().execute().try_collect().await;
-        let addresses: Vec<_> =
-            addresses.map_err(|error| Error::netlink("list the addresses", error))?;
+        let addresses = self.address_messages().await?;
         let mut text = String::new();
         for LinkInfo {
             index,
@@ -70,15 +67,7 @@ impl Netlink {
             text += &format!(" {:?} {:?}\n", route.header.kind, route.header.protocol);
         }
         for version in [IpVersion::V4, IpVersion::V6] {
-            let rules = self
-                .handle
-                .rule()
-                .get(version)
-                .execute()
-                .try_collect()
-                .await;
-            let rules: Vec<_> =
-                rules.map_err(|error| Error::netlink("list the routing rules", error))?;
+            let rules = self.rule_messages(version).await?;
             text.extend(
                 rules
                     .iter()

@@ -84,9 +84,7 @@ pub async fn ip_configs(only: Option<u32>) -> Result<Vec<ConfigEntry>> {
         }
         Ok::<_, Error>(())
     };
-    let addresses = host.handle.address().get().execute().try_collect().await;
-    let addresses: Vec<_> = addresses.map_err(|e| Error::netlink("list the addresses", e))?;
-    for message in addresses {
+    for message in host.address_messages().await? {
         if let Some(ip) = address(&message) {
             add(
                 message.header.index,

@@ -57,11 +57,7 @@ impl Netlink {
             all.extend((!is_excepted).then_some(to));
         }
         for family in [IpVersion::V4, IpVersion::V6] {
-            let rules = self.handle.rule().get(family).execute();
-            let rules: Vec<RuleMessage> = rules
-                .try_collect()
-                .await
-                .map_err(|e| Error::netlink("list the routing rules", e))?;
+            let rules = self.rule_messages(family).await?;
             all.extend(rules.iter().filter_map(diverted));
         }
         all.retain(|prefix| !is_wide(*prefix));
@@ -76,11 +72,7 @@ impl Netlink {
     /// Returns an error if the kernel can't be queried.
     pub async fn lans(&self) -> Result<Vec<(IpNetwork, String)>> {
         let mut names = InterfaceNames::new()?;
-        let addresses = self.handle.address().get().execute();
-        let addresses: Vec<AddressMessage> = addresses
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the addresses", e))?;
+        let addresses = self.address_messages().await?;
         let lan = |message: &AddressMessage| {
             let ip = address(message)?;
             let prefix = message.header.prefix_len;

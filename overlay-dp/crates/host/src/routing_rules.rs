@@ -74,12 +74,17 @@ impl Netlink {
             false => (IpVersion::V4, AddressFamily::Inet),
             true => (IpVersion::V6, AddressFamily::Inet6),
         };
-        let listed = self.handle.rule().get(version).execute().try_collect();
-        let mut rules: Vec<RuleMessage> = listed
-            .await
-            .map_err(|e| Error::netlink("list the routing rules", e))?;
+        let mut rules = self.rule_messages(version).await?;
         rules.retain(|rule| rule.header.family == family);
         Ok(rules)
+    }
+
+    /// The kernel's unfiltered response to a request for the rules of an IP version.
+    pub(crate) async fn rule_messages(&self, version: IpVersion) -> Result<Vec<RuleMessage>> {
+        let rules = self.handle.rule().get(version).execute().try_collect();
+        rules
+            .await
+            .map_err(|e| Error::netlink("list the routing rules", e))
     }
 }
 
