@@ -333,6 +333,18 @@ pub(crate) fn errno(error: &rtnetlink::Error) -> Option<i32> {
     }
 }
 
+/// Treats the errnos in `harmless` as success. `doing` names the request in any other error.
+pub(crate) fn ignore_errnos(
+    done: std::result::Result<(), rtnetlink::Error>,
+    harmless: &[i32],
+    doing: impl Into<String>,
+) -> Result<()> {
+    match done {
+        Err(error) if errno(&error).is_some_and(|code| harmless.contains(&code)) => Ok(()),
+        done => done.map_err(|error| Error::netlink(doing, error)),
+    }
+}
+
 fn io_error(error: rtnetlink::Error) -> io::Error {
     match error {
         rtnetlink::Error::NetlinkError(ErrorMessage { code: Some(_), .. }) => {

@@ -12,7 +12,7 @@ use rtnetlink::packet_route::route::{
 };
 
 use crate::addresses::address;
-use crate::error::errno;
+use crate::error::{errno, ignore_errnos};
 use crate::routes::{destination, ip};
 use crate::{Error, InterfaceNames, Netlink, Result};
 
@@ -135,18 +135,9 @@ impl Netlink {
             }
             Message::Route(route) => self.handle.route().del(route_key(route)).execute().await,
         };
-        match removed {
-            Err(error)
-                if !matches!(
-                    errno(&error),
-                    Some(libc::EADDRNOTAVAIL | libc::ESRCH | libc::ENODEV)
-                ) =>
-            {
-                let doing = format!("remove {} from {}", entry.config, entry.ifname);
-                Err(Error::netlink(doing, error))
-            }
-            _ => Ok(()),
-        }
+        let gone = [libc::EADDRNOTAVAIL, libc::ESRCH, libc::ENODEV];
+        let doing = format!("remove {} from {}", entry.config, entry.ifname);
+        ignore_errnos(removed, &gone, doing)
     }
 }
 

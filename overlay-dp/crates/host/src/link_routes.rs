@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
 
-use crate::error::errno;
+use crate::error::ignore_errnos;
 use crate::{Error, Netlink, Result};
 
 impl Netlink {
@@ -26,13 +26,8 @@ impl Netlink {
     /// Returns an error if the kernel refuses.
     pub async fn remove_link_route(&self, index: u32, subnet: IpNetwork, table: u32) -> Result<()> {
         let request = self.handle.route().del(link_route(index, subnet, table));
-        match request.execute().await {
-            Err(error) if errno(&error) != Some(libc::ESRCH) => Err(Error::netlink(
-                format!("delete the route to {subnet}"),
-                error,
-            )),
-            _ => Ok(()),
-        }
+        let doing = format!("delete the route to {subnet}");
+        ignore_errnos(request.execute().await, &[libc::ESRCH], doing)
     }
 
     /// Removes an address of the interface `index`, if it exists, and so the route to its subnet.
@@ -50,13 +45,9 @@ impl Netlink {
                 .address(ip, prefix)
                 .build(),
         };
-        match self.handle.address().del(message).execute().await {
-            Err(error) if errno(&error) != Some(libc::EADDRNOTAVAIL) => Err(Error::netlink(
-                format!("delete address {ip}/{prefix}"),
-                error,
-            )),
-            _ => Ok(()),
-        }
+        let deleted = self.handle.address().del(message).execute().await;
+        let doing = format!("delete address {ip}/{prefix}");
+        ignore_errnos(deleted, &[libc::EADDRNOTAVAIL], doing)
     }
 }
 

@@ -16,7 +16,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use crate::error::errno;
+use crate::error::ignore_errnos;
 use crate::nexthop::usable_mac;
 use crate::route_lookup::lookup_request;
 use crate::routes::{gateway, mtu};
@@ -118,12 +118,8 @@ impl Netlink {
     /// Returns an error if there is no such interface.
     pub async fn look_again(&self, ip: IpAddr, ifindex: u32) -> Result<()> {
         let message = neighbour_message(ip, ifindex);
-        match self.handle.neighbours().del(message).execute().await {
-            Err(e) if errno(&e) != Some(libc::ENOENT) => {
-                return Err(Error::netlink(format!("forget neighbour {ip}"), e));
-            }
-            _ => {}
-        }
+        let deleted = self.handle.neighbours().del(message).execute().await;
+        ignore_errnos(deleted, &[libc::ENOENT], format!("forget neighbour {ip}"))?;
         self.keep_fresh(ip, ifindex).await
     }
 }

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
-use crate::error::errno;
+use crate::error::{errno, ignore_errnos};
 use crate::host::drive;
 use crate::link::{birth_mark, check_ifname};
 use crate::policy_routing::of_family;
@@ -273,12 +273,8 @@ impl Netlink {
                 .build(),
             (IpNetwork::V4(_), IpAddr::V6(_)) => return Ok(()),
         };
-        match self.handle.route().add(message).execute().await {
-            Err(e) if errno(&e) != Some(libc::EEXIST) => {
-                Err(Error::netlink(format!("add the route to {subnet}"), e))
-            }
-            _ => Ok(()),
-        }
+        let added = self.handle.route().add(message).execute().await;
+        ignore_errnos(added, &[libc::EEXIST], format!("add the route to {subnet}"))
     }
 
     /// Returns false if there already is a default route.

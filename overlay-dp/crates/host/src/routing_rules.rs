@@ -14,7 +14,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteHeader, RouteProtocol};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use crate::error::errno;
+use crate::error::ignore_errnos;
 use crate::{Error, Netlink, Result};
 
 /// Identifies our rules. The number is not assigned in iproute2's `rt_protos`.
@@ -57,12 +57,8 @@ impl Netlink {
                 added.push(rule);
             }
             for rule in surplus {
-                match self.handle.rule().del(rule).execute().await {
-                    Err(error) if errno(&error) != Some(libc::ENOENT) => {
-                        return Err(Error::netlink("delete a routing rule", error));
-                    }
-                    _ => {}
-                }
+                let deleted = self.handle.rule().del(rule).execute().await;
+                ignore_errnos(deleted, &[libc::ENOENT], "delete a routing rule")?;
             }
         }
         Ok(added)
