@@ -11,8 +11,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::{Value, json, to_value};
 
 use crate::executor::Executor;
 use crate::relay::RELAYED;
@@ -34,23 +33,15 @@ async fn answer(executor: &Executor, path: &str, body: &[u8]) -> Response {
         return not_found(path);
     };
     let done = match (api, method) {
-        ("Plugin", "Activate") => Ok(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
-        ("NetworkDriver", method) => match network_driver(executor, method, body).await {
-            Some(done) => done,
-            None => return not_found(path),
-        },
-        (RELAYED, method) => match swarm_driver(executor, method, body).await {
-            Some(done) => done,
-            None => return not_found(path),
-        },
-        ("IpamDriver", method) => match ipam_driver(executor, method, body).await {
-            Some(done) => done,
-            None => return not_found(path),
-        },
-        _ => return not_found(path),
+        ("Plugin", "Activate") => Ok(Some(json!({"Implements": ["NetworkDriver", "IpamDriver"]}))),
+        ("NetworkDriver", method) => network_driver(executor, method, body).await,
+        (RELAYED, method) => swarm_driver(executor, method, body).await,
+        ("IpamDriver", method) => ipam_driver(executor, method, body).await,
+        _ => Ok(None),
     };
     match done {
-        Ok(answer) => reply(StatusCode::OK, &answer),
+        Ok(Some(answer)) => reply(StatusCode::OK, &answer),
+        Ok(None) => not_found(path),
         Err(error) => {
             tracing::warn!("answering Docker with an error: {error:#}");
             let error = format!("{error:#}");
@@ -66,129 +57,78 @@ async fn answer(executor: &Executor, path: &str, body: &[u8]) -> Response {
 }
 
 /// Returns `None` if there is no such method.
-async fn network_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
-    let done = match method {
-        "GetCapabilities" => Ok(json!({
-            "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": false,
-        })),
-        "CreateNetwork" => match parse::<NetworkRequest>(body) {
-            Ok(ask) => executor
-                .ipam
-                .create_network(
-                    ask,
-                    executor.lifecycle.read(|model| model.is_swarm_member()),
-                )
-                .await
-                .map(nothing),
-            Err(error) => Err(error),
-        },
-        "DeleteNetwork" => match parse::<NetworkRequest>(body) {
-            Ok(ask) => executor.ipam.delete_network(&ask).await.map(nothing),
-            Err(error) => Err(error),
-        },
-        "CreateEndpoint" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => {
-                let made = executor.endpoints.create_endpoint(ask).await;
-                made.map(|interface| json!({"Interface": interface}))
-            }
-            Err(error) => Err(error),
-        },
-        "DeleteEndpoint" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => executor
-                .endpoints
-                .delete_endpoint(&ask.endpoint_id)
-                .await
-                .map(nothing),
-            Err(error) => Err(error),
-        },
-        "EndpointOperInfo" => Ok(json!({"Value": {}})),
-        "Join" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => executor.endpoints.join(ask).await.and_then(to_value),
-            Err(error) => Err(error),
-        },
-        "Leave" => parse::<EndpointRequest>(body)
-            .and_then(|ask| executor.endpoints.leave(&ask))
-            .map(nothing),
-        "ProgramExternalConnectivity" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => executor.endpoints.publish(ask).await.map(nothing),
-            Err(error) => Err(error),
-        },
-        "RevokeExternalConnectivity" => match parse::<EndpointRequest>(body) {
-            Ok(ask) => executor
-                .endpoints
-                .unpublish(&ask.endpoint_id)
-                .await
-                .map(nothing),
-            Err(error) => Err(error),
-        },
+async fn network_driver(executor: &Executor, method: &str, body: &[u8]) -> Result<Option<Value>> {
+    let (ipam, endpoints) = (&executor.ipam, &executor.endpoints);
+    let network = || parse::<NetworkRequest>(body);
+    let endpoint = || parse::<EndpointRequest>(body);
+    match method {
+        "GetCapabilities" => {
+            return Ok(Some(json!({
+                "Scope": "local", "ConnectivityScope": "global", "GwAllocChecker": false,
+            })));
+        }
+        "CreateNetwork" => {
+            let is_in_swarm = executor.lifecycle.read(|model| model.is_swarm_member());
+            ipam.create_network(network()?, is_in_swarm).await?;
+        }
+        "DeleteNetwork" => ipam.delete_network(&network()?).await?,
+        "CreateEndpoint" => {
+            let interface = endpoints.create_endpoint(endpoint()?).await?;
+            return Ok(Some(json!({"Interface": interface})));
+        }
+        "DeleteEndpoint" => endpoints.delete_endpoint(&endpoint()?.endpoint_id).await?,
+        "EndpointOperInfo" => return Ok(Some(json!({"Value": {}}))),
+        "Join" => return Ok(Some(to_value(endpoints.join(endpoint()?).await?)?)),
+        "Leave" => endpoints.leave(&endpoint()?)?,
+        "ProgramExternalConnectivity" => endpoints.publish(endpoint()?).await?,
+        "RevokeExternalConnectivity" => endpoints.unpublish(&endpoint()?.endpoint_id).await?,
         // These report a swarm's other nodes. The agent knows the hosts from the cluster state.
-        "DiscoverNew" | "DiscoverDelete" => Ok(json!({})),
-        _ => return None,
-    };
-    Some(done)
+        "DiscoverNew" | "DiscoverDelete" => {}
+        _ => return Ok(None),
+    }
+    Ok(Some(json!({})))
 }
 
 /// The calls that the [relay](crate::relay) passes on. Returns `None` if there is no such method.
-async fn swarm_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
-    let done = match (method, parse::<EndpointRequest>(body)) {
-        ("CreateEndpoint", Ok(ask)) => {
-            let made = executor.endpoints.create_swarm_endpoint(ask).await;
-            made.map(|interface| json!({"Interface": interface}))
+async fn swarm_driver(executor: &Executor, method: &str, body: &[u8]) -> Result<Option<Value>> {
+    let (endpoints, request) = (&executor.endpoints, parse::<EndpointRequest>(body)?);
+    match method {
+        "CreateEndpoint" => {
+            let interface = endpoints.create_swarm_endpoint(request).await?;
+            return Ok(Some(json!({"Interface": interface})));
         }
-        ("DeleteEndpoint", Ok(ask)) => executor
-            .endpoints
-            .forget_endpoint(&ask.endpoint_id)
-            .await
-            .map(nothing),
-        ("DeleteNetwork", Ok(ask)) => executor
-            .endpoints
-            .forget_network(&ask.network_id)
-            .await
-            .map(nothing),
-        ("Join" | "Leave", Ok(_)) => return network_driver(executor, method, body).await,
-        (_, Err(error)) => Err(error),
-        _ => return None,
-    };
-    Some(done)
+        "DeleteEndpoint" => endpoints.forget_endpoint(&request.endpoint_id).await?,
+        "DeleteNetwork" => endpoints.forget_network(&request.network_id).await?,
+        "Join" | "Leave" => return network_driver(executor, method, body).await,
+        _ => return Ok(None),
+    }
+    Ok(Some(json!({})))
 }
 
 /// Returns `None` if there is no such method.
-async fn ipam_driver(executor: &Executor, method: &str, body: &[u8]) -> Option<Result<Value>> {
-    let done = match method {
-        "GetCapabilities" => Ok(json!({
-            "RequiresMACAddress": false, "RequiresRequestReplay": false,
-        })),
-        "GetDefaultAddressSpaces" => Ok(json!({
+async fn ipam_driver(executor: &Executor, method: &str, body: &[u8]) -> Result<Option<Value>> {
+    let ipam = &executor.ipam;
+    let response = match method {
+        "GetCapabilities" => json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}),
+        "GetDefaultAddressSpaces" => json!({
             "LocalDefaultAddressSpace": "overlay-dp", "GlobalDefaultAddressSpace": "overlay-dp",
-        })),
-        "RequestPool" => match parse::<RequestPool>(body) {
-            Ok(ask) => executor.ipam.request_pool(ask).await.and_then(to_value),
-            Err(error) => Err(error),
-        },
-        "ReleasePool" => parse::<PoolRequest>(body)
-            .and_then(|ask| executor.ipam.release_pool(&ask))
-            .map(nothing),
-        "RequestAddress" => match parse::<PoolRequest>(body) {
-            Ok(ask) => {
-                let given = executor.ipam.request_address(ask).await;
-                given.map(|address| json!({"Address": address, "Data": {}}))
-            }
-            Err(error) => Err(error),
-        },
-        "ReleaseAddress" => parse::<PoolRequest>(body)
-            .and_then(|ask| executor.ipam.release_address(&ask))
-            .map(nothing),
-        _ => return None,
+        }),
+        "RequestPool" => to_value(ipam.request_pool(parse::<RequestPool>(body)?).await?)?,
+        "ReleasePool" => {
+            ipam.release_pool(&parse::<PoolRequest>(body)?)?;
+            json!({})
+        }
+        "RequestAddress" => {
+            let address = ipam.request_address(parse::<PoolRequest>(body)?).await?;
+            json!({"Address": address, "Data": {}})
+        }
+        "ReleaseAddress" => {
+            ipam.release_address(&parse::<PoolRequest>(body)?)?;
+            json!({})
+        }
+        _ => return Ok(None),
     };
-    Some(done)
-}
-
-fn nothing((): ()) -> Value {
-    json!({})
-}
-
-fn to_value(value: impl Serialize) -> Result<Value> {
-    Ok(serde_json::to_value(value)?)
+    Ok(Some(response))
 }
 
 fn not_found(path: &str) -> Response {
