@@ -33,6 +33,7 @@ pub fn is_automatic(key: &str) -> bool {
 }
 
 /// The options of a new network.
+#[derive(Default)]
 pub struct Wanted {
     /// The network's name in the cluster.
     pub name: Option<String>,
@@ -83,18 +84,8 @@ impl Wanted {
     pub fn parse(options: &BTreeMap<String, Value>) -> Result<Wanted> {
         let internal = options.get(INTERNAL).map(|value| flag(INTERNAL, value));
         let mut wanted = Wanted {
-            name: None,
-            vni: None,
-            everywhere: false,
-            follows: false,
             internal: internal.transpose()?.unwrap_or(false),
-            encrypted: false,
-            ipv6: false,
-            multicast: None,
-            ingress: None,
-            policy_default: DefaultAction::Allow,
-            labels: BTreeMap::new(),
-            unsupported: Vec::new(),
+            ..Wanted::default()
         };
         let generic = options.get(GENERIC).and_then(Value::as_object);
         for (key, value) in generic.into_iter().flatten() {
