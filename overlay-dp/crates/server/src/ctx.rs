@@ -104,11 +104,8 @@ impl Ctx {
     /// Describes ports of this host.
     pub fn infos_of(&self, ports: Vec<ContainerPort>) -> Vec<ContainerInfo> {
         let me = self.cluster.me();
-        let networks = self.cluster.networks().into_iter();
-        let names: HashMap<Vni, String> = networks.map(|n| (n.vni, n.name)).collect();
         let one = |port: ContainerPort| {
-            let vni = port.endpoint.vni;
-            let network = names.get(&vni).cloned().unwrap_or_else(|| vni.to_string());
+            let network = self.network_name(port.endpoint.vni);
             let endpoint = port.endpoint.clone();
             info(
                 &endpoint,

@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_api::overview::{LatencyRow, Overview, OverviewQuery, PortTraffic};
 use overlay_api::{ContainerInfo, NetworkInfo};
-use overlay_host::LinkStats;
 
 use super::admin::{cluster_info, host_infos};
 use super::ctx::Ctx;
@@ -101,32 +100,20 @@ pub(super) async fn traffic(ctx: &Ctx) -> Result<Vec<PortTraffic>> {
     let counters = host
         .peer_traffic(|link| names.get(&link.index) == Some(&link.name.as_str()))
         .await?;
-    let networks = ctx.cluster.networks();
-    let named = |vni| {
-        let network = networks.iter().find(|network| network.vni == vni);
-        network.map_or_else(|| vni.to_string(), |network| network.name.clone())
-    };
     let mut list: Vec<PortTraffic> = ports
         .iter()
         .filter_map(|port| {
-            let LinkStats {
-                rx_bytes,
-                rx_packets,
-                rx_dropped,
-                tx_bytes,
-                tx_packets,
-                tx_dropped,
-            } = *counters.get(&port.local.port_ifindex)?;
+            let stats = counters.get(&port.local.port_ifindex)?;
             Some(PortTraffic {
                 container: port.endpoint.name.clone(),
-                network: named(port.endpoint.vni),
+                network: ctx.network_name(port.endpoint.vni),
                 port: port.local.port.clone(),
-                rx_bytes,
-                rx_packets,
-                rx_dropped,
-                tx_bytes,
-                tx_packets,
-                tx_dropped,
+                rx_bytes: stats.rx_bytes,
+                rx_packets: stats.rx_packets,
+                rx_dropped: stats.rx_dropped,
+                tx_bytes: stats.tx_bytes,
+                tx_packets: stats.tx_packets,
+                tx_dropped: stats.tx_dropped,
             })
         })
         .collect();
