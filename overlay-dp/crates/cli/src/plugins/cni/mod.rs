@@ -63,22 +63,17 @@ fn run(version: &mut String) -> Result<Option<Value>> {
         .map_err(|error| Error::new(IO, "can't start").details(error))?;
     runtime.block_on(async {
         match command.as_str() {
-            "ADD" => add::add(&config()?, &Container::from_env()?)
-                .await
-                .map(Some),
-            "DEL" => verbs::del(&identity()?, &Container::identity()?)
-                .await
-                .map(|()| None),
-            "CHECK" => verbs::check(&config()?, &Container::from_env()?)
-                .await
-                .map(|()| None),
-            "GC" => verbs::gc(&identity()?).await.map(|()| None),
-            "STATUS" => verbs::status(&config()?).await.map(|()| None),
+            "ADD" => return Ok(Some(add::add(&config()?, &Container::from_env()?).await?)),
+            "DEL" => verbs::del(&identity()?, &Container::identity()?).await?,
+            "CHECK" => verbs::check(&config()?, &Container::from_env()?).await?,
+            "GC" => verbs::gc(&identity()?).await?,
+            "STATUS" => verbs::status(&config()?).await?,
             other => {
                 let msg = format!("CNI_COMMAND: there is no '{other}'");
-                Err(Error::new(ENVIRONMENT, msg))
+                return Err(Error::new(ENVIRONMENT, msg));
             }
         }
+        Ok(None)
     })
 }
 
