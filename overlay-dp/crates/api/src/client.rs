@@ -50,6 +50,18 @@ pub async fn get<A: DeserializeOwned>(instance: &Instance, path: &str) -> Result
     call(instance, Method::GET, path, None::<&()>).await
 }
 
+/// Sends a POST request with a JSON body, and parses the answer.
+///
+/// # Errors
+/// Returns the same errors as [`call`].
+pub async fn post<B: Serialize, A: DeserializeOwned>(
+    instance: &Instance,
+    path: &str,
+    body: &B,
+) -> Result<A> {
+    call(instance, Method::POST, path, Some(body)).await
+}
+
 /// Sends a request, and returns the raw answer.
 ///
 /// # Errors

@@ -9,7 +9,7 @@ use overlay_api::Instance;
 use overlay_api::admin::{
     ClusterInfo, HostDetail, HostInfo, HostRemove, RecoverRequest, Recovery, Role,
 };
-use overlay_api::client::{call, get};
+use overlay_api::client::{call, get, post};
 use overlay_api::tokens::RotatedCa;
 
 use super::batch::Batch;
@@ -206,7 +206,7 @@ pub(super) async fn host(instance: &Instance, json: bool, command: HostCommand) 
 async fn roles(instance: &Instance, json: bool, hosts: &[String], role: Role) -> Result<()> {
     let ask = async |host: &String| {
         let path = format!("/v1/hosts/{}/role", path_part(host));
-        call(instance, Method::POST, &path, Some(&role)).await
+        post(instance, &path, &role).await
     };
     let changed: Batch<HostInfo> = Batch::of(hosts, ask).await;
     let role = if role.manager { "manager" } else { "worker" };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use hyper::Method;
-use overlay_api::client::{call, get};
+use overlay_api::client::{call, get, post};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec};
 use overlay_core::model::{AllowedIp, is_same_name};
 
@@ -71,7 +71,7 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
         config_differences: Vec::new(),
         runtime_binds_ports: false,
     };
-    call(instance, Method::POST, "/v1/containers", Some(&request)).await
+    post(instance, "/v1/containers", &request).await
 }
 
 /// Takes the container's interface in that network away.

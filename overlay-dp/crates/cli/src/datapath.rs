@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::datapath::{HookKind, Speed, TrialEnd, TrialStart, UplinkHook};
 use serde::Serialize;
 use tokio::process::Command;
@@ -86,13 +85,7 @@ pub(super) async fn datapath(
         containers: containers.speed(),
         host: host.speed(),
     });
-    let ended = call(
-        instance,
-        Method::POST,
-        "/v1/datapath/end",
-        Some(&TrialEnd { speed }),
-    )
-    .await;
+    let ended = post(instance, "/v1/datapath/end", &TrialEnd { speed }).await;
     let (containers, host) = measured?;
     let outcome = Outcome {
         uplink: ended?,
@@ -113,8 +106,7 @@ async fn measure(instance: &Instance, json: bool, args: &TryArgs) -> Result<(Tim
         };
         for hook in order {
             let path = "/v1/datapath/try";
-            let _: UplinkHook =
-                call(instance, Method::POST, path, Some(&TrialStart { hook })).await?;
+            let _: UplinkHook = post(instance, path, &TrialStart { hook }).await?;
             let (first, second) = (run(&args.containers).await?, run(&args.host).await?);
             containers.of(hook).push(first);
             host.of(hook).push(second);

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::docker::{DockerCreate, DockerNetwork};
 
 use super::batch::Batch;
@@ -44,7 +43,7 @@ pub(super) async fn run(instance: &Instance, json: bool, command: DockerCommand)
     } = command;
     let ask = async |name| {
         let body = DockerCreate { name, everywhere };
-        call(instance, Method::POST, "/v1/docker/networks", Some(&body)).await
+        post(instance, "/v1/docker/networks", &body).await
     };
     let made: Batch<DockerNetwork> = Batch::of(names, ask).await;
     let mut all = made.done.iter();

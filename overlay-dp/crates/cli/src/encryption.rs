@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::{EncryptionInfo, EncryptionRequest};
-use overlay_api::client::call;
+use overlay_api::client::post;
 
 use super::print;
 
@@ -27,7 +26,7 @@ Example:
 pub(super) async fn run(instance: &Instance, json: bool, command: EncryptionCommand) -> Result<()> {
     let on = matches!(command, EncryptionCommand::On);
     let (path, request) = ("/v1/cluster/encryption", EncryptionRequest { on });
-    let info: EncryptionInfo = call(instance, Method::POST, path, Some(&request)).await?;
+    let info: EncryptionInfo = post(instance, path, &request).await?;
     print(json, &info, || match info.switched.join(", ") {
         _ if !on => {
             "New networks are only encrypted on request. Encrypted ones stay so.".to_owned()

@@ -48,7 +48,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::FromArgMatches as _;
 use hyper::Method;
-use overlay_api::client::{call, get};
+use overlay_api::client::{call, get, post};
 use overlay_api::{
     ContainerInfo, ContainerRemove, Detach, Detached, FdbAdd, FdbRemove, FdbRow, Instance,
     NetworkDetail, NetworkInfo, Status, VtepInfo,
@@ -141,7 +141,7 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
 
 async fn detach(instance: &Instance, json: bool, args: &DetachArgs) -> Result<()> {
     let ask = Detach { force: args.force };
-    let detached = call(instance, Method::POST, "/v1/detach", Some(&ask)).await?;
+    let detached = post(instance, "/v1/detach", &ask).await?;
     print_detached(json, &detached)
 }
 
@@ -218,7 +218,7 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
                 ingress,
                 force,
             };
-            let network: NetworkInfo = call(instance, Method::POST, &path, Some(&update)).await?;
+            let network: NetworkInfo = post(instance, &path, &update).await?;
             for warning in &network.warnings {
                 eprintln!("warning: {}", visible(warning, &[]));
             }

@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::nat_traversal::{
     ListenRequest, NatTraversalInfo, NatTraversalRequest, RelayContact, RelayListener,
 };
@@ -65,10 +64,7 @@ pub(super) async fn run(
     let ask = match command {
         NatTraversalCommand::Listen { port } => {
             let (path, request) = ("/v1/cluster/nat-traversal/listen", ListenRequest { port });
-            return show(
-                json,
-                call(instance, Method::POST, path, Some(&request)).await?,
-            );
+            return show(json, post(instance, path, &request).await?);
         }
         NatTraversalCommand::Off => NatTraversalRequest::default(),
         NatTraversalCommand::On {
@@ -84,7 +80,7 @@ pub(super) async fn run(
         },
     };
     let path = "/v1/cluster/nat-traversal";
-    show(json, call(instance, Method::POST, path, Some(&ask)).await?)
+    show(json, post(instance, path, &ask).await?)
 }
 
 fn show(json: bool, info: Option<NatTraversalInfo>) -> Result<()> {

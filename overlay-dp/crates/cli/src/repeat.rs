@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use clap::Args;
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -28,6 +27,6 @@ impl Repeat {
             true => &format!("{path}?if_not_exists=true"),
             false => path,
         };
-        call(instance, Method::POST, uri, Some(body)).await
+        post(instance, uri, body).await
     }
 }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::{call, get};
+use overlay_api::client::{call, get, post};
 use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
@@ -221,7 +221,7 @@ pub(super) async fn service(
                 prefer_local,
             };
             let path = format!("{}/update", path(&name));
-            let updated: ServiceInfo = call(instance, Method::POST, &path, Some(&update)).await?;
+            let updated: ServiceInfo = post(instance, &path, &update).await?;
             print(json, &updated, || one(&updated))
         }
         ServiceCommand::Ls(listing) => {

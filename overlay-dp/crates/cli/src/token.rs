@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use hyper::Method;
 use overlay_api::admin::TokenRequest;
-use overlay_api::client::{call, get};
+use overlay_api::client::{call, get, post};
 use overlay_api::tokens::{LimitedTokenInfo, NewToken, TokenCreate};
 use overlay_api::{Instance, TokenInfo};
 use time::OffsetDateTime;
@@ -120,7 +120,7 @@ pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand
 
 async fn permanent(instance: &Instance, json: bool, manager: bool, rotate: bool) -> Result<()> {
     let ask = TokenRequest { manager, rotate };
-    let token: TokenInfo = call(instance, Method::POST, "/v1/token", Some(&ask)).await?;
+    let token: TokenInfo = post(instance, "/v1/token", &ask).await?;
     print(json, &token, || usage(&token, manager))
 }
 

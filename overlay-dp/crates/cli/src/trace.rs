@@ -4,9 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::trace::{Connect, Connection, Protocol, Trace, TraceRequest};
 use overlay_core::shell;
 
@@ -96,7 +95,7 @@ pub async fn trace(instance: &Instance, json: bool, args: TraceArgs) -> Result<E
         size: args.size,
         connect: (protocol == Protocol::Tcp && !args.no_connect).then_some(reach),
     };
-    let trace: Trace = call(instance, Method::POST, "/v1/trace", Some(&ask)).await?;
+    let trace: Trace = post(instance, "/v1/trace", &ask).await?;
     print(json, &trace, || render(&trace))?;
     // The text already ends with the conclusion.
     ensure!(trace.arrives || !json, "{}", trace.conclusion);

@@ -1,11 +1,10 @@
 //! `verify`
 
 use anyhow::{Result, bail};
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::HostFindings;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::findings::Finding;
 
 use super::visible::visible;
@@ -16,13 +15,7 @@ pub const ONE_HOST: &str = "Only this host was checked: on a manager, add --all-
 
 /// Returns an error if there are differences that were not repaired.
 pub async fn this_host(instance: &Instance, json: bool, repair: bool) -> Result<()> {
-    let mut found: Vec<Finding> = call(
-        instance,
-        Method::POST,
-        "/v1/verify",
-        Some(&VerifyRequest { repair }),
-    )
-    .await?;
+    let mut found: Vec<Finding> = post(instance, "/v1/verify", &VerifyRequest { repair }).await?;
     found.extend(podman::ignored_labels(instance).await.unwrap_or_default());
     print(json, &found, || {
         format!("{}\n{ONE_HOST}", render::admin::findings(&found))
@@ -48,13 +41,7 @@ pub async fn all_hosts(instance: &Instance, json: bool, repair: bool) -> Result<
 
 /// Has this host's agent ask all of them.
 pub async fn request_all(instance: &Instance, repair: bool) -> Result<Vec<HostFindings>> {
-    call(
-        instance,
-        Method::POST,
-        "/v1/cluster/verify",
-        Some(&VerifyRequest { repair }),
-    )
-    .await
+    post(instance, "/v1/cluster/verify", &VerifyRequest { repair }).await
 }
 
 fn describe(host: &HostFindings) -> String {

@@ -4,11 +4,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::HostInfo;
 use overlay_api::all_hosts::ONLY_MANAGERS;
-use overlay_api::client::{call, get};
+use overlay_api::client::{get, post};
 use overlay_api::monitor::{DroppedFlow, DroppedFlows, MonitorRequest};
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
@@ -39,8 +38,7 @@ pub async fn watch(instance: &Instance, all_hosts: bool, batches: Sender<Batch>)
     }
     let mut request = MonitorRequest::default();
     loop {
-        let DroppedFlows { flows, next } =
-            call(instance, Method::POST, "/v1/monitor", Some(&request)).await?;
+        let DroppedFlows { flows, next } = post(instance, "/v1/monitor", &request).await?;
         if request.after.replace(next).is_none() {
             eprintln!("watching the drops of this host only: on a manager, add --all-hosts");
         }
@@ -91,8 +89,7 @@ async fn watch_host(
     );
     let (mut request, mut was_watched) = (MonitorRequest::default(), true);
     loop {
-        let response: Result<DroppedFlows> =
-            call(&instance, Method::POST, &path, Some(&request)).await;
+        let response: Result<DroppedFlows> = post(&instance, &path, &request).await;
         match (
             std::mem::replace(&mut was_watched, response.is_ok()),
             &response,

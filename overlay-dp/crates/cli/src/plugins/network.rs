@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
-use hyper::Method;
 use ipnetwork::{IpNetwork, Ipv6Network};
-use overlay_api::client::{call, get};
+use overlay_api::client::{get, post};
 use overlay_api::{Instance, NetworkDetail, NetworkInfo};
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::{Multicast, Name};
@@ -118,7 +117,7 @@ async fn create(instance: &Instance, name: &Name, make: &Make) -> Result<Network
         multicast: make.multicast,
         ..NetworkSpec::default()
     };
-    let made = call(instance, Method::POST, "/v1/networks", Some(&spec)).await;
+    let made = post(instance, "/v1/networks", &spec).await;
     match made {
         Ok(made) => Ok(made),
         // Another host may have created it in the meantime.

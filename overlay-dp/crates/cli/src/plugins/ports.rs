@@ -2,8 +2,7 @@
 
 use std::net::IpAddr;
 
-use hyper::Method;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::{ContainerAdd, ContainerInfo, Instance, PortCount, Publish};
 use serde::Deserialize;
 
@@ -73,7 +72,7 @@ pub fn published(mappings: &[PortMapping]) -> Result<Vec<Publish>, String> {
 /// # Errors
 /// Same as [`call`].
 pub async fn attach(instance: &Instance, request: ContainerAdd) -> anyhow::Result<ContainerInfo> {
-    call(instance, Method::POST, "/v1/containers", Some(&request)).await
+    post(instance, "/v1/containers", &request).await
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hyper::Method;
 use overlay_api::attachments::AttachmentCheck;
-use overlay_api::client::{agent_runs, call, get};
+use overlay_api::client::{agent_runs, call, get, post};
 use overlay_api::{Attachment, AttachmentRef, ContainerInfo, Instance};
 use serde_json::Value;
 
@@ -46,14 +46,9 @@ pub async fn check(config: &Config, container: &Container) -> Result<()> {
     let instance = config.instance()?;
     must_run(&instance).await?;
     let which = container.reference(config);
-    let checked: AttachmentCheck = call(
-        &instance,
-        Method::POST,
-        "/v1/attachments/check",
-        Some(&which),
-    )
-    .await
-    .map_err(|error| Error::refused(&error))?;
+    let checked: AttachmentCheck = post(&instance, "/v1/attachments/check", &which)
+        .await
+        .map_err(|error| Error::refused(&error))?;
     let changed = |msg: String| Err(Error::new(CHANGED, msg));
     let Some(found) = checked.containers.first() else {
         return changed(format!("{} is not attached", container.id));
