@@ -4,9 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use hyper::Method;
 use overlay_agent::Expelled;
-use overlay_api::client::call;
+use overlay_api::client::post;
 use overlay_api::container::is_agents_container;
 use overlay_api::{Detach, Instance};
 use overlay_core::shell;
@@ -190,12 +189,6 @@ async fn leave(client: &Client, instance: &Instance) -> Result<()> {
         is_used |= !client.containers_on(&network.name, &[]).await?.is_empty();
     }
     ensure!(!is_used, "containers still use its networks");
-    call::<_, Value>(
-        instance,
-        Method::POST,
-        "/v1/detach",
-        Some(&Detach { force: false }),
-    )
-    .await
-    .map(drop)
+    post::<_, Value>(instance, "/v1/detach", &Detach { force: false }).await?;
+    Ok(())
 }
