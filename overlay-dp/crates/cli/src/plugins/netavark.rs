@@ -11,13 +11,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow, bail};
-use hyper::Method;
 use ipnetwork::IpNetwork;
 use overlay_api::attachments::{NETAVARK, redirect_table};
-use overlay_api::client::{agent_runs, call};
-use overlay_api::{
-    Attachment, AttachmentRef, ContainerAdd, ContainerInfo, Instance, NetnsSpec, NetworkInfo,
-};
+use overlay_api::client::agent_runs;
+use overlay_api::{Attachment, AttachmentRef, ContainerAdd, Instance, NetnsSpec, NetworkInfo};
 use overlay_core::model::{AllowedIp, MacAddr, Name, is_same_name};
 use overlay_host::{Netns, NetnsRef};
 use overlay_netfilter::nftables::Nftables;
@@ -26,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::network::{Make, find_or_make, gateways, on_link};
-use super::ports::{PortMapping, attach, published};
+use super::ports::{PortMapping, attach, detach, published};
 use super::{block_on, offline};
 use crate::render::families;
 use routes::Route;
@@ -385,7 +382,7 @@ async fn setup(netns: PathBuf, exec: Exec) -> Result<Value> {
         Ok(())
     };
     if let Err(error) = configure.await {
-        remove(&instance, &exec.reference()).await?;
+        detach(&instance, &exec.reference()).await?;
         return Err(error);
     }
     let on_link = added.ips.iter().filter_map(|ip| on_link(&network, *ip));
@@ -409,7 +406,7 @@ async fn teardown(netns: PathBuf, exec: Exec) -> Result<()> {
         let _ = std::fs::remove_file(path);
     }
     if agent_runs(&instance).await {
-        return remove(&instance, &exec.reference()).await;
+        return detach(&instance, &exec.reference()).await;
     }
     let ifname = &exec.network_options.interface_name;
     if let Ok(inside) = Netns::open(&NetnsRef::Path(netns.clone())) {
@@ -417,13 +414,6 @@ async fn teardown(netns: PathBuf, exec: Exec) -> Result<()> {
         let _ = inside.run(|| Nftables::open()?.remove(&redirect_table(ifname)));
     }
     Ok(offline::detach(&instance, &netns, ifname).await?)
-}
-
-async fn remove(instance: &Instance, which: &AttachmentRef) -> Result<()> {
-    let gone: Vec<ContainerInfo> =
-        call(instance, Method::DELETE, "/v1/attachments", Some(which)).await?;
-    drop(gone);
-    Ok(())
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use overlay_api::client::post;
-use overlay_api::{ContainerAdd, ContainerInfo, Instance, PortCount, Publish};
+use hyper::Method;
+use overlay_api::client::{call, post};
+use overlay_api::{AttachmentRef, ContainerAdd, ContainerInfo, Instance, PortCount, Publish};
 use serde::Deserialize;
 
 /// A port mapping, in the spelling of CNI (`hostPort`) or netavark (`host_port`).
@@ -73,6 +74,15 @@ pub fn published(mappings: &[PortMapping]) -> Result<Vec<Publish>, String> {
 /// Same as [`call`].
 pub async fn attach(instance: &Instance, request: ContainerAdd) -> anyhow::Result<ContainerInfo> {
     post(instance, "/v1/containers", &request).await
+}
+
+/// Detaches a runtime's container.
+///
+/// # Errors
+/// Same as [`call`].
+pub async fn detach(instance: &Instance, which: &AttachmentRef) -> anyhow::Result<()> {
+    call::<_, Vec<ContainerInfo>>(instance, Method::DELETE, "/v1/attachments", Some(which)).await?;
+    Ok(())
 }
 
 #[cfg(test)]

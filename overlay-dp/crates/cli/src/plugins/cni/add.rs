@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use hyper::Method;
-use overlay_api::client::{agent_runs, call};
+use overlay_api::client::agent_runs;
 use overlay_api::{ContainerAdd, ContainerInfo, Instance, NetnsSpec, NetworkInfo};
 use overlay_core::model::is_same_name;
 use overlay_host::{ContainerInterface, Netlink, Netns as HostNetns, NetnsRef};
@@ -13,7 +12,7 @@ use serde_json::{Value, json};
 use super::config::{Config, Container};
 use super::error::{CONFIG, ENVIRONMENT, Error, NO_CONTAINER, Result, TRY_AGAIN};
 use crate::plugins::network;
-use crate::plugins::ports::{attach, published};
+use crate::plugins::ports::{attach, detach, published};
 
 /// Attaches a container, and returns the result in the CNI format.
 pub async fn add(config: &Config, container: &Container) -> Result<Value> {
@@ -49,9 +48,7 @@ pub async fn add(config: &Config, container: &Container) -> Result<Value> {
         Ok(found) => Ok(result(config, container, &network, &added, &found)),
         Err(error) => {
             // The runtime gets an error, so nothing of the attachment may remain.
-            let which = container.reference(config);
-            let _ =
-                call::<_, Value>(&instance, Method::DELETE, "/v1/attachments", Some(&which)).await;
+            let _ = detach(&instance, &container.reference(config)).await;
             Err(error)
         }
     }

@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
-use hyper::Method;
 use overlay_api::attachments::AttachmentCheck;
-use overlay_api::client::{agent_runs, call, get, post};
+use overlay_api::client::{agent_runs, get, post};
 use overlay_api::{Attachment, AttachmentRef, ContainerInfo, Instance};
 use serde_json::Value;
 
@@ -13,7 +12,7 @@ use super::config::{Config, Container, Valid, valid};
 use super::error::{
     CHANGED, CONFIG, DECODE, ENVIRONMENT, Error, LIMITED, NOT_AVAILABLE, REFUSED, Result,
 };
-use crate::plugins::{network, offline};
+use crate::plugins::{network, offline, ports};
 
 /// Detaches a container. Succeeds if it isn't attached.
 pub async fn del(config: &Config, container: &Container) -> Result<()> {
@@ -29,9 +28,9 @@ pub async fn del(config: &Config, container: &Container) -> Result<()> {
 }
 
 async fn remove(instance: &Instance, which: &AttachmentRef) -> Result<()> {
-    let gone =
-        call::<_, Vec<ContainerInfo>>(instance, Method::DELETE, "/v1/attachments", Some(which));
-    gone.await.map(drop).map_err(|error| Error::refused(&error))
+    ports::detach(instance, which)
+        .await
+        .map_err(|error| Error::refused(&error))
 }
 
 /// Compares the attachment with the result of ADD.
