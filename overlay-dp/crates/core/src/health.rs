@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text::string_conversions;
+
 /// A service's health check. Each task is probed by the host that it runs on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HealthCheck {
@@ -132,19 +134,7 @@ impl fmt::Display for Probe {
     }
 }
 
-impl From<Probe> for String {
-    fn from(probe: Probe) -> String {
-        probe.to_string()
-    }
-}
-
-impl TryFrom<String> for Probe {
-    type Error = CheckError;
-
-    fn try_from(text: String) -> Result<Self, CheckError> {
-        text.parse()
-    }
-}
+string_conversions!(Probe);
 
 impl HealthCheck {
     /// Checks that the interval, the timeout and the retries are in the allowed range.

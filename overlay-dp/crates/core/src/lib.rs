@@ -20,3 +20,4 @@ pub mod rules;
 pub mod shell;
 pub mod slowpath;
 pub mod tables;
+mod text;

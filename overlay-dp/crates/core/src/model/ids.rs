@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::ModelError;
+use crate::text::string_conversions;
 
 /// A VXLAN network identifier: 24 bits, 0 excluded (RFC 7348 section 5).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -139,19 +140,7 @@ impl FromStr for MacAddr {
     }
 }
 
-impl TryFrom<String> for MacAddr {
-    type Error = ModelError;
-
-    fn try_from(text: String) -> Result<Self, ModelError> {
-        text.parse()
-    }
-}
-
-impl From<MacAddr> for String {
-    fn from(mac: MacAddr) -> String {
-        mac.to_string()
-    }
-}
+string_conversions!(MacAddr);
 
 /// A host's identity in the cluster: 64 random bits, shown as 16 hex digits. The host's certificate
 /// contains it in the DNS name `<id>.hosts.overlay-dp`.
@@ -184,19 +173,7 @@ impl FromStr for HostId {
     }
 }
 
-impl TryFrom<String> for HostId {
-    type Error = ModelError;
-
-    fn try_from(text: String) -> Result<Self, ModelError> {
-        text.parse()
-    }
-}
-
-impl From<HostId> for String {
-    fn from(id: HostId) -> String {
-        id.to_string()
-    }
-}
+string_conversions!(HostId);
 
 /// Needed because `from_str_radix` also accepts a sign.
 fn is_hex(text: &str) -> bool {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::{PolicyError, PolicyProtocol};
 use crate::format;
+use crate::text::string_conversions;
 
 /// The maximum number of ranges in one policy.
 pub(super) const MAX_RANGES: usize = 32;
@@ -81,19 +82,7 @@ impl FromStr for PortRange {
     }
 }
 
-impl From<PortRange> for String {
-    fn from(range: PortRange) -> String {
-        range.to_string()
-    }
-}
-
-impl TryFrom<String> for PortRange {
-    type Error = PolicyError;
-
-    fn try_from(text: String) -> Result<PortRange, PolicyError> {
-        text.parse()
-    }
-}
+string_conversions!(PortRange);
 
 impl PortList {
     /// The ranges.
@@ -135,13 +124,7 @@ impl FromStr for PortList {
     }
 }
 
-impl TryFrom<String> for PortList {
-    type Error = PolicyError;
-
-    fn try_from(text: String) -> Result<PortList, PolicyError> {
-        text.parse()
-    }
-}
+string_conversions!(PortList);
 
 impl Serialize for PortList {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
