@@ -167,22 +167,9 @@ impl Netlink {
     }
 
     async fn gateways_of(&self, index: u32) -> Result<Vec<IpAddr>> {
-        let mut gateways = Vec::new();
-        for message in [
-            RouteMessageBuilder::<std::net::Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<std::net::Ipv6Addr>::new().build(),
-        ] {
-            let routes: Vec<RouteMessage> = self
-                .handle
-                .route()
-                .get(message)
-                .execute()
-                .try_collect()
-                .await
-                .map_err(|e| Error::netlink("list the routes", e))?;
-            gateways.extend(routes.iter().filter_map(|route| gateway(route, index)));
-        }
-        Ok(gateways)
+        let routes = self.route_messages().await?;
+        let gateways = routes.iter().filter_map(|route| gateway(route, index));
+        Ok(gateways.collect())
     }
 }
 

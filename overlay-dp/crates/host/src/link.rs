@@ -10,7 +10,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
-use crate::error::errno;
+use crate::error::{errno, ignore_errnos};
 use crate::host::drive;
 use crate::{Error, Netlink, Netns, Result};
 
@@ -307,22 +307,14 @@ impl Netlink {
                 let message = LinkUnspec::new_with_index(*index)
                     .append_extra_attribute(group.clone())
                     .build();
-                match self.handle.link().change(message).execute().await {
-                    Err(e) if errno(&e) != Some(libc::ENODEV) => {
-                        return Err(Error::netlink(format!("set the group of {index}"), e));
-                    }
-                    _ => {}
-                }
+                let set = self.handle.link().change(message).execute().await;
+                ignore_errnos(set, &[libc::ENODEV], format!("set the group of {index}"))?;
             }
             let message = LinkMessageBuilder::<LinkUnspec>::new()
                 .append_extra_attribute(group.clone())
                 .build();
-            match self.handle.link().del_with_message(message).execute().await {
-                Err(e) if errno(&e) != Some(libc::ENODEV) => {
-                    return Err(Error::netlink("delete a group of interfaces", e));
-                }
-                _ => {}
-            }
+            let deleted = self.handle.link().del_with_message(message).execute().await;
+            ignore_errnos(deleted, &[libc::ENODEV], "delete a group of interfaces")?;
         }
         Ok(())
     }

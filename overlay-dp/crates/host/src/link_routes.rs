@@ -3,10 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
+use rtnetlink::AddressMessageBuilder;
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
-use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
 
 use crate::error::ignore_errnos;
+use crate::routes::route_to;
 use crate::{Error, Netlink, Result};
 
 impl Netlink {
@@ -52,17 +53,9 @@ impl Netlink {
 }
 
 fn link_route(index: u32, subnet: IpNetwork, table: u32) -> RouteMessage {
+    let route = route_to(subnet).output_interface(index).table_id(table);
     match subnet {
-        IpNetwork::V4(subnet) => RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(subnet.network(), subnet.prefix())
-            .scope(RouteScope::Link)
-            .output_interface(index)
-            .table_id(table)
-            .build(),
-        IpNetwork::V6(subnet) => RouteMessageBuilder::<Ipv6Addr>::new()
-            .destination_prefix(subnet.network(), subnet.prefix())
-            .output_interface(index)
-            .table_id(table)
-            .build(),
+        IpNetwork::V4(_) => route.scope(RouteScope::Link).build(),
+        IpNetwork::V6(_) => route.build(),
     }
 }

@@ -11,17 +11,19 @@
 
 mod tunnels;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
+use libc::EEXIST;
+use rtnetlink::RuleAddRequest;
 use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{RouteMessageBuilder, RuleAddRequest};
 
-use crate::error::errno;
+use crate::error::ignore_errnos;
 use crate::host::drive;
+use crate::routes::{default_route_via, route_to};
 use crate::{Error, Netlink, Netns, Result};
 pub use tunnels::RoutingChanges;
 
@@ -125,20 +127,10 @@ impl Netlink {
     /// Adds a `throw` route. The kernel stores a path's MTU with the route for the source address, so with a copy
     /// of the subnet's route, a UDP server without an address of its own would never learn that MTU.
     async fn leave_to_main_table(&self, subnet: IpNetwork, table: u32) -> Result<()> {
-        let route = match subnet.network() {
-            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(ip, subnet.prefix())
-                .kind(RouteType::Throw)
-                .table_id(table)
-                .build(),
-            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(ip, subnet.prefix())
-                .kind(RouteType::Throw)
-                .table_id(table)
-                .build(),
-        };
+        let route = route_to(subnet).kind(RouteType::Throw);
+        let route = route.table_id(table).build();
         let added = self.handle.route().add(route).replace().execute().await;
-        present_is_fine(added, || format!("add a route for {subnet}"))
+        ignore_errnos(added, &[EEXIST], format!("add a route for {subnet}"))
     }
 
     /// Routes packets from `ip` through this interface and gateway, in a container whose default
@@ -153,20 +145,11 @@ impl Netlink {
         gateway: IpAddr,
     ) -> Result<()> {
         let table = TABLES + index;
-        let route = match gateway {
-            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .gateway(ip)
-                .output_interface(index)
-                .table_id(table)
-                .build(),
-            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .gateway(ip)
-                .output_interface(index)
-                .table_id(table)
-                .build(),
-        };
+        let route = default_route_via(gateway).output_interface(index);
+        let route = route.table_id(table).build();
         let added = self.handle.route().add(route).replace().execute().await;
-        present_is_fine(added, || format!("add a route for the answers of {ip}"))?;
+        let doing = format!("add a route for the answers of {ip}");
+        ignore_errnos(added, &[EEXIST], doing)?;
         let ipv6 = ip.is_ipv6();
         self.rule(DIRECT, 254, Packets::All { ipv6 }).await?;
         self.rule(OWN, table, Packets::From(ip)).await
@@ -260,7 +243,7 @@ impl Netlink {
             message.header.src_len = whole;
             message.attributes.push(RuleAttribute::Source(ip));
         }
-        present_is_fine(rule.execute().await, || "add a routing rule".to_owned())
+        ignore_errnos(rule.execute().await, &[EEXIST], "add a routing rule")
     }
 }
 
@@ -302,14 +285,4 @@ fn rule_ports(ports: &RangeInclusive<u16>) -> Option<RulePortRange> {
 pub(crate) fn of_family(addrs: &[(IpAddr, u8)], gateway: IpAddr) -> Option<IpAddr> {
     let mut ips = addrs.iter().map(|(ip, _)| *ip);
     ips.find(|ip| ip.is_ipv4() == gateway.is_ipv4())
-}
-
-fn present_is_fine(
-    done: std::result::Result<(), rtnetlink::Error>,
-    doing: impl FnOnce() -> String,
-) -> Result<()> {
-    match done {
-        Err(error) if errno(&error) != Some(libc::EEXIST) => Err(Error::netlink(doing(), error)),
-        _ => Ok(()),
-    }
 }

@@ -1,19 +1,20 @@
 //! Ports: veth pairs with one end, the port, on the host and the other in a container.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
 use ipnetwork::IpNetwork;
 use overlay_core::model::MacAddr;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteProtocol, RouteScope};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use crate::error::{errno, ignore_errnos};
 use crate::host::drive;
 use crate::link::{birth_mark, check_ifname};
 use crate::policy_routing::of_family;
+use crate::routes::{default_route_via, route_to};
 use crate::{Error, LinkInfo, Netlink, Netns, Result, sysctl};
 
 /// A port to create.
@@ -257,38 +258,22 @@ impl Netlink {
         let Ok(subnet) = IpNetwork::new(ip, prefix) else {
             return Ok(());
         };
-        let message = match (subnet, ip) {
-            (IpNetwork::V4(subnet), IpAddr::V4(ip)) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(subnet.network(), prefix)
-                .pref_source(ip)
-                .scope(RouteScope::Link)
-                .protocol(RouteProtocol::Kernel)
-                .output_interface(index)
-                .build(),
-            (IpNetwork::V6(subnet), _) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .destination_prefix(subnet.network(), prefix)
-                .priority(IPV6_METRIC)
-                .protocol(RouteProtocol::Kernel)
-                .output_interface(index)
-                .build(),
-            (IpNetwork::V4(_), IpAddr::V6(_)) => return Ok(()),
-        };
+        let route = route_to(subnet).protocol(RouteProtocol::Kernel);
+        let mut message = match ip {
+            IpAddr::V4(_) => route.scope(RouteScope::Link),
+            IpAddr::V6(_) => route.priority(IPV6_METRIC),
+        }
+        .output_interface(index)
+        .build();
+        let source = ip.is_ipv4().then(|| RouteAttribute::PrefSource(ip.into()));
+        message.attributes.extend(source);
         let added = self.handle.route().add(message).execute().await;
         ignore_errnos(added, &[libc::EEXIST], format!("add the route to {subnet}"))
     }
 
     /// Returns false if there already is a default route.
     pub(crate) async fn add_default_route(&self, index: u32, gateway: IpAddr) -> Result<bool> {
-        let message = match gateway {
-            IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new()
-                .gateway(ip)
-                .output_interface(index)
-                .build(),
-            IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new()
-                .gateway(ip)
-                .output_interface(index)
-                .build(),
-        };
+        let message = default_route_via(gateway).output_interface(index).build();
         match self.handle.route().add(message).execute().await {
             Ok(()) => Ok(true),
             Err(e) if errno(&e) == Some(libc::EEXIST) => Ok(false),

@@ -132,6 +132,30 @@ impl Netlink {
     }
 }
 
+/// Starts a route to a subnet of either address family.
+pub(crate) fn route_to(subnet: IpNetwork) -> RouteMessageBuilder<IpAddr> {
+    let destination = RouteAttribute::Destination(subnet.network().into());
+    let mut route = route_with(subnet.ip(), destination);
+    route.get_mut().header.destination_prefix_length = subnet.prefix();
+    route
+}
+
+/// Starts a default route through a gateway of either address family.
+pub(crate) fn default_route_via(gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
+    route_with(gateway, RouteAttribute::Gateway(gateway.into()))
+}
+
+/// Starts a route with the address family of `ip`.
+fn route_with(ip: IpAddr, attribute: RouteAttribute) -> RouteMessageBuilder<IpAddr> {
+    let mut route = RouteMessageBuilder::<IpAddr>::new();
+    route.get_mut().header.address_family = match ip {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    };
+    route.get_mut().attributes.push(attribute);
+    route
+}
+
 /// Whether a route is a default route, or a part of one.
 pub(crate) fn is_wide(route: IpNetwork) -> bool {
     route.prefix() < if route.is_ipv4() { WIDE_V4 } else { WIDE_V6 }
