@@ -11,15 +11,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use overlay_frames::{ETH_ARP, ETH_IPV6, Ends, ICMP, Ip, UDP, arp, eth, ipv6, nd, udp};
+use overlay_frames::{ETH_ARP, ETH_IPV6, Ends, arp, eth, nd};
 use overlay_lab::{LabSpec, Overlay, PacketSocket, parse_mac, test, wait_until};
 
 use crate::BIN;
 
-const ETH_LEN: usize = 14;
 const HANG: Duration = Duration::from_secs(30);
-/// Every frame ends with this. A checksum may change its first two bytes.
-const TRAILER: &[u8] = b"..the end of a crafted frame";
+/// Every frame ends with this.
+const TRAILER: &[u8] = b"the end of a crafted frame";
 
 #[test]
 fn a_checksum_cant_overwrite_what_was_checked() {
@@ -32,6 +31,12 @@ fn a_checksum_cant_overwrite_what_was_checked() {
             let features = c1.ns.run("ethtool -k eth0");
             features.is_ok_and(|text| text.contains("tx-checksumming: on"))
         })?;
+        for protocol in ["tcp", "udp"] {
+            host.overlay(&format!(
+                "policy add {protocol} --network uber-net --egress --from container:{} --port 9/{protocol}",
+                c1.name
+            ))?;
+        }
         let (own, other) = (parse_mac(&c1.mac)?, parse_mac(&c2.mac)?);
         let [v4, v6] = [0, 1].map(|at| Ends::new((own, c1.ips[at]), (other, c2.ips[at])));
         let (IpAddr::V4(src), IpAddr::V4(dst), IpAddr::V6(src6), IpAddr::V6(dst6)) =
@@ -39,82 +44,45 @@ fn a_checksum_cant_overwrite_what_was_checked() {
         else {
             bail!("unexpected addresses: {:?}", c1.ips);
         };
-        let (src, dst, src6, dst6) = (src.octets(), dst.octets(), src6.octets(), dst6.octets());
-        let options = Ip {
-            options: &[1; 8],
-            ..Ip::ATOMIC
-        };
-        let after_options = [&[UDP, 0, 1, 4, 0, 0, 0, 0][..], &udp(1, 9, b"")].concat();
-        let over_ipv6 = |packet: Vec<u8>| eth(other, own, ETH_IPV6, &packet);
-        // Each with the start of its transport header, and the offset of its checksum if Linux offloads that.
+        let reply = arp(2, own, src.octets(), other, dst.octets());
+        let advertisement = nd(136, src6.octets(), dst6.octets(), src6.octets(), 2, own);
+        // Each with the offsets of its checked fields: the source address, and a port or an announced address.
         let frames = [
-            ("UDP", v4.udp_frame((1, 9), b""), 34, Some(6)),
-            ("TCP", v4.tcp_frame((1, 9), b""), 34, Some(16)),
-            ("SCTP", v4.frame(Ip::ATOMIC, 132, &[0; 16]), 34, Some(8)),
-            (
-                "options",
-                v4.frame(options, UDP, &udp(1, 9, b"")),
-                42,
-                Some(6),
-            ),
-            ("ICMP", v4.frame(Ip::ATOMIC, ICMP, &[0; 8]), 34, None),
-            (
-                "ARP",
-                eth(other, own, ETH_ARP, &arp(2, own, src, other, dst)),
-                22,
-                None,
-            ),
-            ("UDP over IPv6", v6.udp_frame((1, 9), b""), 54, Some(6)),
-            ("TCP over IPv6", v6.tcp_frame((1, 9), b""), 54, Some(16)),
-            (
-                "extension",
-                over_ipv6(ipv6(src6, dst6, 0, 60, 64, &after_options)),
-                62,
-                Some(6),
-            ),
-            (
-                "advertisement",
-                over_ipv6(nd(136, src6, dst6, src6, 2, own)),
-                54,
-                None,
-            ),
+            ("UDP", v4.udp_frame((1, 9), TRAILER), [28, 36]),
+            ("TCP", v4.tcp_frame((1, 9), TRAILER), [28, 36]),
+            ("UDP over IPv6", v6.udp_frame((1, 9), TRAILER), [36, 56]),
+            ("TCP over IPv6", v6.tcp_frame((1, 9), TRAILER), [36, 56]),
+            ("ARP", eth(other, own, ETH_ARP, &reply), [26, 30]),
+            ("ND", eth(other, own, ETH_IPV6, &advertisement), [36, 76]),
         ];
 
         let sender = PacketSocket::open(&c1.ns, "eth0")?.with_offloads()?;
         let receiver = PacketSocket::open(&c2.ns, "eth0")?;
-        let arrivals =
-            |count, time| receiver.collect(count, time, |it| it.ends_with(&TRAILER[2..]));
         let mut sent = 0;
-        for (what, headers, transport_at, checksum) in frames {
-            let frame = [&headers, TRAILER].concat();
-            let send = |place: usize| {
-                let start = place.min(transport_at);
-                sender.send_offloaded(&frame, start as u16, (place - start) as u16)
-            };
-            let honest = checksum.map(|offset| transport_at + offset);
-            let places = ETH_LEN..honest.unwrap_or(headers.len());
-            let accepted = Vec::from_iter(places.filter(|place| send(*place).is_ok()));
-            eprintln!(
-                "{what}: the kernel accepts checksums from {:?} on",
-                accepted.first()
-            );
-            sent += accepted.len() as u64;
-            match honest {
-                Some(place) => send(place)?,
-                None => PacketSocket::open(&c1.ns, "eth0")?.send(&frame)?,
+        for (what, mut frame, checked) in frames {
+            if !frame.ends_with(TRAILER) {
+                frame.extend(TRAILER);
             }
+            let send = |place: usize| sender.send_offloaded(&frame, place as u16, 0);
+            for place in checked {
+                let is_accepted = send(place).is_ok();
+                eprintln!("{what}: the kernel accepts a checksum at {place}: {is_accepted}");
+                sent += usize::from(is_accepted);
+            }
+            // This one is harmless. It comes last, and shows that the path works.
+            let harmless = frame.len() - TRAILER.len();
+            send(harmless)?;
+            let first = receiver.collect(1, HANG, |it| it.ends_with(&TRAILER[2..]))?;
+            let [first] = &first[..] else {
+                bail!("{what}: a harmless frame is lost");
+            };
             ensure!(
-                arrivals(1, HANG)?.len() == 1,
-                "{what}: an honest frame is lost"
+                first[..harmless] == frame[..harmless] && first != &frame,
+                "{what}: {first:x?} has arrived"
             );
-            let dropped = host.drops("spoofed-offload")?;
-            ensure!(dropped == sent, "{what}: {dropped} of {sent} were dropped");
         }
-        ensure!(
-            sent > 0,
-            "the kernel refuses them all, so this tests nothing"
-        );
-        let late = arrivals(1, Duration::from_millis(200))?;
+        ensure!(sent >= 5, "the kernel refuses most, so this tests little");
+        let late = receiver.collect(1, Duration::from_millis(200), |it| it.ends_with(TRAILER))?;
         ensure!(late.is_empty(), "{late:x?}");
         Ok(overlay)
     });

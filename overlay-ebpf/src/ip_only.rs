@@ -8,27 +8,38 @@
 use aya_ebpf::bindings::{TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
+use overlay_common::wire::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV6_LEN, PROTO_TCP};
 
 const AF_INET: u32 = 2;
 const AF_INET6: u32 = 10;
-const ETH_P_ARP: u16 = 0x0806;
+const PROTO_IGMP: u8 = 2;
 
 /// Filters a frame by the socket that has sent it. The frame keeps that socket until the IP layer receives it.
 #[classifier]
 pub fn ovl_ip_only(ctx: TcContext) -> i32 {
-    // SAFETY: `skb` is the program's own context, and `sk` is the only member of its union.
-    let (socket, protocol) = unsafe {
-        let skb = ctx.skb.skb;
-        ((*skb).__bindgen_anon_2.sk, (*skb).protocol)
-    };
-    let passes = if socket.is_null() {
-        // The kernel sends ARP without a socket. A packet socket's GSO packet loses its socket when it is segmented.
-        protocol == u32::from(ETH_P_ARP.to_be())
-    } else {
-        // SAFETY: the socket lives as long as its frame.
-        matches!(unsafe { (*socket).family }, AF_INET | AF_INET6)
+    // SAFETY: `skb` is the program's own context, and a socket lives as long as its frame.
+    let passes = match unsafe { (*ctx.skb.skb).__bindgen_anon_2.sk.as_ref() } {
+        Some(socket) => matches!(socket.family, AF_INET | AF_INET6),
+        None => is_kernels_own(&ctx) == Some(true),
     };
     if passes { TC_ACT_UNSPEC } else { TC_ACT_SHOT }
+}
+
+/// The kernel sends ARP, IGMP, SYN cookies and some resets without a socket. A packet socket's GSO packet loses its
+/// socket when it is segmented, but each of its segments has data.
+#[inline(always)]
+fn is_kernels_own(ctx: &TcContext) -> Option<bool> {
+    let byte = |offset| ctx.load::<u8>(offset).ok();
+    let (protocol, ip_len) = match u16::from_be(ctx.load(ETH_LEN - 2).ok()?) {
+        ETH_P_IP => (byte(ETH_LEN + 9)?, usize::from(byte(ETH_LEN)? & 0x0f) * 4),
+        ETH_P_IPV6 => (byte(ETH_LEN + 6)?, IPV6_LEN),
+        other => return Some(other == ETH_P_ARP),
+    };
+    if protocol != PROTO_TCP {
+        return Some(protocol == PROTO_IGMP);
+    }
+    let tcp_len = usize::from(byte(ETH_LEN + ip_len + 12)? >> 4) * 4;
+    Some(ctx.len() as usize == ETH_LEN + ip_len + tcp_len)
 }
 
 #[panic_handler]

@@ -16,12 +16,10 @@ use overlay_common::wire::{
 use crate::decap::Decap as _;
 use crate::encap::Encap as _;
 use crate::maps::Maps;
-use crate::packet::{Packet, Skb};
+use crate::packet::{Packet, Skb, UNTOUCHED};
 use crate::underlay::{AF_INET, DESTINATION, OVL_PATHS, OVL_UNDERLAY, read_address};
 use crate::{done, ended};
 
-/// What the global functions return for a frame that they leave to their caller. No hook knows it.
-pub const UNTOUCHED: i32 = -2;
 const EINVAL: i64 = 22;
 
 /// The kernel's `struct bpf_tunnel_key`, without its unions. An IPv4 address is the first word, in
@@ -55,11 +53,13 @@ fn is_covered(vtep: [u32; 4]) -> bool {
 #[inline(always)]
 pub fn is_vxlan<P: Packet>(packet: &P) -> bool {
     let port_at = |family: Family| family.outer_len() - VXLAN_LEN - UDP_LEN + 2;
-    let port = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
-        Some(ETH_P_IP) => packet.read(port_at(Family::V4), |[a, b]| be16(*a, *b)),
-        _ => packet.read(port_at(Family::V6), |[a, b]| be16(*a, *b)),
-    };
-    (Maps.config()).is_some_and(|config| port.unwrap_or(0) == config.data_port)
+    let data_port = Maps.config().map_or(0, |config| config.data_port);
+    let is_data_port = |[high, low]: &[u8; 2]| be16(*high, *low) == data_port;
+    Some(true)
+        == match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
+            Some(ETH_P_IP) => packet.read(port_at(Family::V4), is_data_port),
+            _ => packet.read(port_at(Family::V6), is_data_port),
+        }
 }
 
 /// Sends a frame without outer headers to a VTEP, if IPsec covers that. Otherwise returns

@@ -61,7 +61,7 @@ use crate::decap::{Decap, rewrite_ecn};
 use crate::encap::{Encap, EncapError, Headers};
 use crate::internal_error::internal_error;
 use crate::maps::{Maps, OVL_PUNT_PASSES, count, count_drop, redirect_to_socket};
-use crate::packet::{Call, Packet, Skb, Xdp};
+use crate::packet::{Call, Packet, Skb, UNTOUCHED, Xdp};
 
 /// XDP on a port: frames from a container.
 #[xdp(frags)]
@@ -82,10 +82,9 @@ pub fn ovl_uplink_xdp(ctx: XdpContext) -> u32 {
 /// tcx ingress on a port: frames from a container.
 #[classifier]
 pub fn ovl_port_tc(ctx: TcContext) -> i32 {
-    let packet = Skb::new(ctx.skb.skb);
-    match offload::ovl_is_offload_harmless(packet.ctx) {
-        true => port(packet),
-        false => ended(&packet, Err(DropReason::SpoofedOffload)),
+    match offload::ovl_complete_checksum(ctx.skb.skb) {
+        UNTOUCHED => port(Skb::new(ctx.skb.skb)),
+        action => action,
     }
 }
 
@@ -95,7 +94,7 @@ pub fn ovl_uplink_tc(ctx: TcContext) -> i32 {
     let packet = Skb::new(ctx.skb.skb);
     if packet.ifindex() == ipsec::device() {
         let action = ipsec::ovl_ipsec_receive(packet.ctx);
-        if action != ipsec::UNTOUCHED {
+        if action != UNTOUCHED {
             return action;
         }
     }
@@ -141,7 +140,7 @@ pub fn ovl_punt_xdp(ctx: XdpContext) -> u32 {
             let returned = give_back(&mut frame).map_err(count_drop);
             return returned.map_or(XDP_DROP, |action| action as u32);
         }
-        Some(Kind::ToReopen | Kind::ToRedispatch | Kind::ToOffer) => {
+        Some(Kind::ToReopen | Kind::ToRedispatch | Kind::ToOffer | Kind::ToCheck) => {
             let returned = frame.redirect(frame.ifindex());
             return returned.map_or(XDP_DROP, |action| action as u32);
         }
@@ -291,6 +290,10 @@ fn agent(mut packet: Skb) -> i32 {
     let mut slot = Slot::uninit();
     let origin = match marker(&packet) {
         Some(marker) if matches!(marker.kind, Kind::Opened) => Origin::Opened,
+        Some(marker) if matches!(marker.kind, Kind::ToCheck) => {
+            let resumed = offload::resume(&mut packet, marker.ifindex);
+            return ended(&packet, resumed);
+        }
         _ => Origin::Agent,
     };
     let decided = if matches!(origin, Origin::Opened) {
@@ -633,7 +636,7 @@ fn send<P: Aside>(
         } = *verdict
     {
         let action = packet.send_by_stack(dst, vni, meta.tos);
-        if action != ipsec::UNTOUCHED {
+        if action != UNTOUCHED {
             return Ok(action);
         }
     }

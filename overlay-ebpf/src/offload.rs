@@ -1,43 +1,65 @@
-//! Refuses frames whose [offloaded checksum](overlay_common::offload) would overwrite what the
-//! programs check. Programs can't read where it goes, but the behaviour of two helpers depends on it.
+//! Keeps an offloaded checksum from overwriting what the programs have checked.
+//!
+//! The kernel or a NIC stores such a checksum later, at a place that the sender has chosen and that programs can't
+//! read. With a packet socket, that can be an address or a port. So such a frame first goes over the punt link,
+//! which has no offloads, and then arrives at its port again.
 
 use aya_ebpf::bindings::__sk_buff;
-use aya_ebpf::helpers::{bpf_l4_csum_replace, bpf_skb_change_tail};
-use overlay_common::offload::first_checksum_offset;
+use aya_ebpf::helpers::bpf_l4_csum_replace;
+use overlay_common::counters::DropReason;
+use overlay_common::punt::Kind;
 use overlay_common::verdict::Frame as _;
-use overlay_common::wire::ETH_LEN;
+use overlay_common::wire::{ETH_LEN, Family, OUTER_V4_LEN};
 
-use crate::packet::{Packet as _, Skb};
+use crate::aside::{Aside as _, fits};
+use crate::decap::Decap as _;
+use crate::ended;
+use crate::packet::{Packet as _, Skb, UNTOUCHED};
 
-const EINVAL: i64 = 22;
+const AF_INET: u32 = 2;
+const AF_INET6: u32 = 10;
+const AF_PACKET: u32 = 17;
+const AF_XDP: u32 = 44;
 const ETHERTYPE_AT: usize = ETH_LEN - 2;
 
-/// Whether the frame has no offloaded checksum, or one in a harmless place. Any other frame may be
-/// truncated afterwards. This is a [global function](crate::packet::global_functions).
+/// Sends a frame from a port over the punt link, if its checksum may be forged. Otherwise returns [`UNTOUCHED`].
+/// This is a [global function](crate::packet::global_functions).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn ovl_is_offload_harmless(ctx: *mut __sk_buff) -> bool {
+pub extern "C" fn ovl_complete_checksum(ctx: *mut __sk_buff) -> i32 {
     let mut packet = Skb::new(ctx);
-    let Some(ethertype) = packet.load::<2>(ETHERTYPE_AT) else {
-        return false;
-    };
-    // The kernel updates a checksum only in frames that have no offloaded one. Any field can stand
-    // in for it.
+    // SAFETY: `ctx` is the program's own context, and a socket lives as long as its frame.
+    let family = unsafe { (*ctx).__bindgen_anon_2.sk.as_ref() }.map(|socket| socket.family);
+    // The kernel chooses the place for IP sockets, and verifies it in GSO packets. Only the router's frames have marks.
+    if matches!(family, Some(AF_INET | AF_INET6)) || packet.gso_size() != 0 || packet.mark() != 0 {
+        return UNTOUCHED;
+    }
+    match (is_offloaded(&mut packet), fits(&packet, OUTER_V4_LEN)) {
+        (Ok(false), _) => UNTOUCHED,
+        (Ok(true), Ok(())) => packet.detour(Kind::ToCheck, packet.ifindex()),
+        // A router or a virtual machine must be able to send jumbo frames. Forging one takes CAP_NET_ADMIN.
+        (Ok(true), Err(_)) if !matches!(family, Some(AF_PACKET | AF_XDP)) => UNTOUCHED,
+        (Err(reason), _) | (_, Err(reason)) => ended(&packet, Err(reason)),
+    }
+}
+
+/// Lets a frame from the punt link arrive at its port again.
+#[inline(always)]
+pub fn resume(packet: &mut Skb, port: u32) -> Result<i32, DropReason> {
+    packet.decap(Family::V4)?;
+    packet.enter(port)
+}
+
+/// The kernel only updates a checksum in frames that have no offloaded one. Any field can stand in for it.
+#[inline(always)]
+fn is_offloaded(packet: &mut Skb) -> Result<bool, DropReason> {
+    let before: [u8; 2] = packet.load(ETHERTYPE_AT).ok_or(DropReason::Truncated)?;
     // SAFETY: `ctx` is the program's own context; no packet pointer is held.
-    if unsafe { bpf_l4_csum_replace(ctx, ETHERTYPE_AT as u32, 0, 1, 0) } != 0 {
-        return false;
+    if unsafe { bpf_l4_csum_replace(packet.ctx, ETHERTYPE_AT as u32, 0, 1, 0) } != 0 {
+        return Err(DropReason::Helper);
     }
-    let Some(updated) = packet.load::<2>(ETHERTYPE_AT) else {
-        return false;
-    };
-    if u16::from_ne_bytes(updated) != u16::from_ne_bytes(ethertype) {
-        return packet.store(ETHERTYPE_AT, &ethertype).is_ok();
-    }
-    let Some(first) = first_checksum_offset(&packet, u16::from_be_bytes(ethertype)) else {
-        return false;
-    };
-    // The kernel refuses to cut off any byte of an offloaded checksum, and leaves the frame as it is.
-    // SAFETY: as above.
-    unsafe { bpf_skb_change_tail(ctx, first as u32 + 1, 0) == -EINVAL }
+    let after: [u8; 2] = packet.load(ETHERTYPE_AT).ok_or(DropReason::Truncated)?;
+    packet.store(ETHERTYPE_AT, &before)?;
+    Ok(u16::from_ne_bytes(after) == u16::from_ne_bytes(before))
 }

@@ -30,6 +30,9 @@ use crate::aside::{ALIASED, Aside as _, REFUSED, mac_of};
 use crate::internal_error::internal_error;
 use crate::maps::{BULK_SLOTS, OVL_BULK};
 
+/// What a global function returns for a frame that it leaves to its caller. No hook knows this action.
+pub const UNTOUCHED: i32 = -2;
+
 /// A frame in a hook, which can also be changed and sent. Errors are [`DropReason::Helper`], or
 /// [`DropReason::Internal`] for a direct write beyond the frame's end.
 pub trait Packet: Frame {

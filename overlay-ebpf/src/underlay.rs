@@ -23,7 +23,7 @@ use overlay_common::wire::{
 use crate::aside::{Aside, fits, mark};
 use crate::ipsec;
 use crate::maps::Maps;
-use crate::packet::{Buffer, Packet, Skb, Xdp};
+use crate::packet::{Buffer, Packet, Skb, UNTOUCHED, Xdp};
 
 #[map]
 pub static OVL_UNDERLAY: Array<Underlay> = Array::pinned(1, 0);
@@ -89,7 +89,7 @@ pub trait Underlaid: Packet {
     /// See [`ipsec::ovl_ipsec_send`]. Only tc programs can do that.
     #[inline(always)]
     fn send_by_stack(&self, _vtep: &Ip16, _vni: u32, _tos: u8) -> i32 {
-        ipsec::UNTOUCHED
+        UNTOUCHED
     }
 }
 

@@ -137,9 +137,6 @@ counters! {
         Internal => "internal-error",
         /// A task has answered a SYN after its connection went to another task.
         LateAnswer => "late-answer",
-        /// A container has asked for an offloaded checksum in the place of an address, a port, or
-        /// another field that is checked.
-        SpoofedOffload => "spoofed-offload",
     }
 }
 

@@ -21,7 +21,6 @@ pub mod held;
 pub mod ingress;
 pub mod layout;
 pub mod monitor;
-pub mod offload;
 pub mod outer;
 pub mod policy;
 pub mod prefix;

@@ -52,6 +52,9 @@ pub enum Kind {
     /// The same way: a SYN for the port, whose task may have ended. See
     /// [`Verdict::Offer`](crate::verdict::Verdict::Offer).
     ToOffer = 11,
+    /// From a port's tcx program, and back to that port: a frame whose offloaded checksum the kernel must store
+    /// before the frame is checked.
+    ToCheck = 12,
 }
 
 impl Kind {
@@ -68,6 +71,7 @@ impl Kind {
         Kind::ToReopen,
         Kind::ToRedispatch,
         Kind::ToOffer,
+        Kind::ToCheck,
     ];
 }
 
@@ -210,6 +214,7 @@ pub const fn decode(eth: &[u8; ETH_LEN]) -> Option<Marker> {
         9 => Kind::ToReopen,
         10 => Kind::ToRedispatch,
         11 => Kind::ToOffer,
+        12 => Kind::ToCheck,
         _ => return None,
     };
     let reason = match eth[5] {

@@ -124,7 +124,6 @@ pub struct NetworkInfo {
     #[serde(default)]
     pub search: Vec<String>,
     /// Who serves its services' published ports, if it belongs to Docker Swarm.
-    #[serde(default)]
     pub ingress: Option<Ingress>,
     /// After a switch of `ingress`: what it may have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -139,7 +138,6 @@ pub struct NetworkUpdate {
     #[serde(default)]
     pub encrypted: bool,
     /// Who is to serve the published ports of a network of Docker Swarm.
-    #[serde(default)]
     pub ingress: Option<Ingress>,
     /// Whether to switch `ingress` even if a host's firewall then treats a port differently.
     #[serde(default)]
@@ -259,7 +257,6 @@ pub struct ContainerAdd {
     #[serde(default)]
     pub aliases: Vec<String>,
     /// The service that it is a task of.
-    #[serde(default)]
     pub service: Option<String>,
     /// Whether programs that `ip netns exec` runs there are to ask the network's gateway for names.
     #[serde(default)]
@@ -271,13 +268,11 @@ pub struct ContainerAdd {
     /// The interface inside.
     pub ifname: String,
     /// What the runtime calls it that asks.
-    #[serde(default)]
     pub attachment: Option<Attachment>,
     /// Ports of it that this host publishes.
     #[serde(default)]
     pub publish: Vec<Publish>,
     /// How much it may send.
-    #[serde(default)]
     pub limit: Option<RateLimit>,
     /// How much it may receive; anything when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -308,7 +303,6 @@ pub struct Pod {
     /// Its name there.
     pub name: String,
     /// Tells it from an earlier one of that name.
-    #[serde(default)]
     pub uid: Option<String>,
 }
 
@@ -431,12 +425,10 @@ pub struct Status {
     /// `--datapath`, as it was given.
     pub datapath: String,
     /// Where the status page and the metrics are served (`attach --metrics`).
-    #[serde(default)]
     pub metrics: Option<SocketAddr>,
     /// What is attached, and why.
     pub hooks: Vec<Hook>,
     /// The agent's socket for the frames that the programs can't handle.
-    #[serde(default)]
     pub slow_path: Option<datapath::SlowPathStatus>,
     /// Whether containers leave checksums to be computed on the way, and why.
     pub checksum_offload: ChecksumOffload,
@@ -506,7 +498,6 @@ pub struct UplinkStatus {
     #[serde(default)]
     pub has_ingress_filters: bool,
     /// The kind of its shaping qdisc, if it has one that containers' frames bypass with XDP.
-    #[serde(default)]
     pub bypassed_qdisc: Option<String>,
     /// This host's VTEP address.
     pub address: IpAddr,

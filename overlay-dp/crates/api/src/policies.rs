@@ -28,7 +28,6 @@ pub struct PolicyInfo {
     #[serde(flatten)]
     pub rule: PolicyRule,
     /// Set if it comes from a label.
-    #[serde(default)]
     pub owner: Option<PolicyOwner>,
     /// In a list: the networks of other drivers that its containers are also on. Peers there aren't filtered.
     #[serde(default)]

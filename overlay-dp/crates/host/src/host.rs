@@ -6,6 +6,7 @@ use std::io;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::proto::Connection;
+use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, TokioSocket};
 
 use crate::{Error, Netns, Result};
 
@@ -81,4 +82,17 @@ fn connect() -> Result<(Connection<RouteNetlinkMessage>, Handle)> {
 fn runtime() -> Result<tokio::runtime::Handle> {
     tokio::runtime::Handle::try_current()
         .map_err(|e| Error::kernel("open a netlink socket", io::Error::other(e)))
+}
+
+/// Waits for a notification, and discards all that have come. Cancel safe.
+pub(crate) async fn wait_for_change(socket: &TokioSocket) {
+    /// More than the socket's buffer holds. A sender that never stops must not hold up the caller.
+    const MAX_MESSAGES: usize = 4096;
+    // An error says that messages were lost, which is a change too.
+    let _ = socket.recv_from_full().await;
+    for _ in 0..MAX_MESSAGES {
+        if rustix::io::read(socket.socket_ref(), &mut [0]) == Err(rustix::io::Errno::AGAIN) {
+            break;
+        }
+    }
 }

@@ -10,9 +10,9 @@ use rtnetlink::packet_core::{
     NetlinkPayload, NetlinkSerializable, NlasIterator,
 };
 use rtnetlink::sys::protocols::NETLINK_XFRM;
-use rtnetlink::sys::{Socket, SocketAddr};
-use tokio::io::unix::AsyncFd;
+use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr, TokioSocket};
 
+use crate::host::wait_for_change;
 use crate::{Error, Result};
 
 /// These are from linux/xfrm.h.
@@ -62,7 +62,7 @@ impl Policies {
 }
 
 /// The kernel's notifications about policies.
-pub struct PolicyChanges(Option<AsyncFd<Socket>>);
+pub struct PolicyChanges(Option<TokioSocket>);
 
 impl PolicyChanges {
     /// Subscribes to those of the calling thread's namespace.
@@ -70,10 +70,9 @@ impl PolicyChanges {
     /// # Errors
     /// Returns an error if the kernel has IPsec, but refuses.
     pub fn subscribe() -> Result<PolicyChanges> {
-        let subscribed = Socket::new(NETLINK_XFRM).and_then(|mut socket| {
-            socket.bind(&SocketAddr::new(0, XFRMGRP_POLICY))?;
-            socket.set_non_blocking(true)?;
-            AsyncFd::new(socket)
+        let subscribed = TokioSocket::new(NETLINK_XFRM).and_then(|mut socket| {
+            let group = SocketAddr::new(0, XFRMGRP_POLICY);
+            socket.socket_mut().bind(&group).map(|()| socket)
         });
         match subscribed {
             Ok(socket) => Ok(PolicyChanges(Some(socket))),
@@ -87,15 +86,9 @@ impl PolicyChanges {
 
     /// Waits until a policy may have changed. Cancel safe.
     pub async fn wait(&self) {
-        if let Some(socket) = &self.0
-            && let Ok(mut ready) = socket.readable().await
-        {
-            // The contents don't matter, and neither does an error that reports lost messages.
-            let mut discard =
-                |socket: &AsyncFd<Socket>| socket.get_ref().recv(&mut &mut [0; 1][..], 0);
-            while let Ok(Ok(_)) = ready.try_io(&mut discard) {}
-        } else {
-            std::future::pending().await
+        match &self.0 {
+            Some(socket) => wait_for_change(socket).await,
+            None => std::future::pending().await,
         }
     }
 }

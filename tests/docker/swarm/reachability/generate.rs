@@ -194,7 +194,7 @@ impl Generator {
             .iter()
             .flat_map(|network| &network.subnet);
         let mut containers = Vec::from_iter(subnets.cloned());
-        containers.push("any".to_owned());
+        containers.extend(["any".to_owned(), format!("stack:{}", self.stack.name())]);
         match self.rng.random_range(0..if is_egress { 11 } else { 10 }) {
             0..3 => self.pick(&others),
             3..5 => self.pick(&containers),

@@ -338,11 +338,13 @@ impl<'a> Probes<'a> {
         let mut sources = vec![(interface.ip(), interface.mac)];
         let scene = self.scene;
         let mut tasks = scene.own_tasks();
-        if expected == Expected::Dropped
-            && let Some(task) = tasks.find(|task| std::ptr::eq(&task.machine, sender))
-        {
+        let task = tasks.find(|task| std::ptr::eq(&task.machine, sender));
+        if let Some(task) = task.filter(|_| expected == Expected::Dropped) {
             sources.extend(self.forgeries(task, interface));
         }
+        // An egress policy bars packet sockets from Docker's bridge, even for what it allows.
+        let bridge = task.and_then(Task::bridge);
+        let is_on_bridge = bridge.is_some_and(|bridge| bridge.name == interface.name);
         for (source, mac) in sources {
             let routed = (path.is_routed && mac == interface.mac).then_some(None);
             let framed = path.next_hop.map(|destination| {
@@ -365,7 +367,10 @@ impl<'a> Probes<'a> {
                     },
                     is_forged: source != interface.ip(),
                     receiver: (path.receiver, target),
-                    expected,
+                    expected: match expected {
+                        Expected::Arrives if frame.is_some() && is_on_bridge => Expected::Either,
+                        expected => expected,
+                    },
                 });
             }
         }

@@ -6,12 +6,13 @@
 //!                     └── br-other ── guest, neighbour
 //! ```
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use etherparse::{PacketBuilder, VlanId};
 use overlay_lab::{Debian, IMAGE, NameServer, Ns, PacketSocket, Teller, Told};
+use rustix::net::{self, AddressFamily, SendFlags, SocketType, ipproto};
 use serde_json::Value;
 
 use crate::BIN;
@@ -20,6 +21,7 @@ use crate::docker::swarm::bed::{
 };
 
 const ALLOWED: &str = "pay.example.test";
+const ALLOWED_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
 /// An address in the subnet of Docker's ingress network.
 const IN_MESH: &str = "10.0.0.250";
@@ -79,10 +81,16 @@ impl Interface {
                 .write(&mut frame, PAYLOAD)?,
             Kind::Udp | Kind::Tagged => ip.udp(4000, 7000).write(&mut frame, PAYLOAD)?,
         }
-        watcher.socket.drain()?;
-        self.socket.send(&frame)?;
+        // The interface refuses what a filter on its peer drops.
+        watcher.sees(|| Ok(self.socket.try_send(&frame).map(drop)?))
+    }
+
+    /// Whether the probe that `send` sends passes here.
+    fn sees(&self, send: impl FnOnce() -> Result<()>) -> Result<bool> {
+        self.socket.drain()?;
+        send()?;
         let is_probe = |frame: &[u8]| frame.ends_with(PAYLOAD);
-        let seen = watcher
+        let seen = self
             .socket
             .collect(1, Duration::from_millis(300), is_probe)?;
         Ok(!seen.is_empty())
@@ -99,7 +107,7 @@ fn raw_and_packet_sockets_pass_no_policy() {
     let debian = Debian::with_engines().expect("another Debian's programs");
     with_hosts(BIN, 1, Some(&debian), |bed| {
         let resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
-        resolver.set(ALLOWED, [IpAddr::from([198, 51, 100, 1])]);
+        resolver.set(ALLOWED, [IpAddr::from(ALLOWED_IP)]);
         bed.init_swarm("")?;
         bed.start_agents()?;
         bed.wait_for_driver()?;
@@ -123,6 +131,7 @@ fn raw_and_packet_sockets_pass_no_policy() {
 
         on_the_gateway_bridge(bed, &free, &locked)?;
         in_the_ingress_network(&free, &locked)?;
+        only_ip_sockets_reach_an_allowed_address(bed, &locked)?;
         on_another_drivers_bridge(bed)?;
         the_bridge_table_is_kept(bed)?;
 
@@ -143,6 +152,7 @@ fn raw_and_packet_sockets_pass_no_policy() {
 
 fn on_the_gateway_bridge(bed: &Bed, free: &Ns, locked: &Ns) -> Result<()> {
     let host = bed.lab.host(1);
+    let (free_ns, locked_ns) = (free, locked);
     let (free, locked) = (
         Interface::towards(free, OUTSIDE)?,
         Interface::towards(locked, OUTSIDE)?,
@@ -151,6 +161,21 @@ fn on_the_gateway_bridge(bed: &Bed, free: &Ns, locked: &Ns) -> Result<()> {
     let router = Interface::towards(bed.lab.router(), host.ip)?;
     let leaves =
         |from: &Interface, source, kind| from.gets_to(&router, &gateway, [source, OUTSIDE], kind);
+    let raw_leaves = |ns: &Ns, source: Ipv4Addr| {
+        let ip = PacketBuilder::ipv4(source.octets(), OUTSIDE.octets(), 64);
+        let mut packet = Vec::new();
+        ip.udp(4000, 7000).write(&mut packet, PAYLOAD)?;
+        let open = || {
+            Ok(net::socket(
+                AddressFamily::INET,
+                SocketType::RAW,
+                Some(ipproto::RAW),
+            )?)
+        };
+        let to = SocketAddrV4::new(OUTSIDE, 0);
+        router
+            .sees(|| Ok(net::sendto(ns.within(open)?, &packet, SendFlags::empty(), &to).map(drop)?))
+    };
     let [first, second, ..] = free.ip.octets();
     let (unused, office) = (
         Ipv4Addr::new(first, second, 0, 200),
@@ -163,10 +188,29 @@ fn on_the_gateway_bridge(bed: &Bed, free: &Ns, locked: &Ns) -> Result<()> {
         }
     }
     ensure!(
+        raw_leaves(free_ns, free.ip)?,
+        "a raw socket's packet never leaves"
+    );
+    for source in [locked.ip, free.ip, unused] {
+        ensure!(!raw_leaves(locked_ns, source)?, "a raw socket as {source}");
+    }
+    ensure!(
         !leaves(&free, office, Kind::Udp)?,
         "a task passes for a client"
     );
     ensure!(!free.gets_to_neighbour(&locked, Kind::Tagged)?);
+    Ok(())
+}
+
+/// An offloaded checksum could change a packet socket's frame after the host has checked it.
+fn only_ip_sockets_reach_an_allowed_address(bed: &Bed, ns: &Ns) -> Result<()> {
+    let (host, locked) = (bed.lab.host(1), Interface::towards(ns, OUTSIDE)?);
+    let gateway = Interface::towards(&host.ns, locked.ip)?;
+    let router = Interface::towards(bed.lab.router(), host.ip)?;
+    ensure!(dig(ns, ALLOWED).contains("ANSWER SECTION"));
+    let socket = ns.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    ensure!(router.sees(|| Ok(socket.send_to(PAYLOAD, (ALLOWED_IP, 7000)).map(drop)?))?);
+    ensure!(!locked.gets_to(&router, &gateway, [locked.ip, ALLOWED_IP], Kind::Udp)?);
     Ok(())
 }
 
@@ -198,7 +242,7 @@ fn on_another_drivers_bridge(bed: &Bed) -> Result<()> {
     let (guest, neighbour) = (enter("guest")?, enter("neighbour")?);
     let gateway = Interface::towards(&host.ns, "10.77.0.250")?;
     let router = Interface::towards(bed.lab.router(), host.ip)?;
-    let leaves = |ns| {
+    let leaves = |ns: &Ns| {
         let from = Interface::towards(ns, gateway.ip)?;
         from.gets_to(&router, &gateway, [from.ip, OUTSIDE], Kind::Udp)
     };
@@ -210,9 +254,14 @@ fn on_another_drivers_bridge(bed: &Bed) -> Result<()> {
         Told::connect(from, (ip, 7000))?.echo(300_000)?;
         from.run(&format!("ping -c 1 -W 2 -s 4000 {ip}"))?;
     }
+    // A router needs CAP_NET_ADMIN, and what it forwards has no socket.
+    let run = format!("{} --cap-add NET_ADMIN", run.replace("guest", "admin"));
+    docker.start_docker(&run, &more)?.finish(EVENTUALLY)?.ok()?;
+    let admin = enter("admin")?;
+    wait_slowly("the filter is lifted", || leaves(&admin))?;
     docker.docker("network disconnect net guest")?;
     wait_slowly("the filter has gone with our network", || leaves(&guest))?;
-    docker.docker("rm -f guest neighbour").map(drop)
+    docker.docker("rm -f guest neighbour admin").map(drop)
 }
 
 fn the_bridge_table_is_kept(bed: &Bed) -> Result<()> {
@@ -224,7 +273,8 @@ fn the_bridge_table_is_kept(bed: &Bed) -> Result<()> {
     // A saved ruleset must load where the interfaces don't exist, as at the next boot.
     let saved = bed.lab.dir().join("ruleset");
     let inet = table.replace("bridge", "inet");
-    std::fs::write(&saved, host.run(&format!("nft list {table}; list {inet}"))?)?;
+    let list = |table| host.run(&format!("nft list {table}"));
+    std::fs::write(&saved, list(table)? + "\n" + &list(&inet)?)?;
     let elsewhere = bed.lab.add_container("rebooted")?;
     elsewhere.run(&format!("nft -f {}", saved.display()))?;
     host.run(&format!("nft delete {table}"))?;
@@ -242,7 +292,7 @@ fn no_data_leaves_in_queries(locked: &Ns, resolver: &NameServer) -> Result<()> {
         ensure!(dig(locked, name).contains("ANSWER SECTION"), "{name}");
     }
     let asked = resolver.asked();
-    ensure!(asked.iter().eq([ALLOWED]), "{asked:?}");
+    ensure!(asked.iter().all(|name| name == ALLOWED), "{asked:?}");
     Ok(())
 }
 

@@ -102,6 +102,7 @@ impl DockerInterfaces {
                 && (mesh_ip.is_some()
                     || !exempted.is_empty()
                     || !foreign.is_empty()
+                    || port.bridge.is_some() && filter.enforces(Direction::Egress)
                     || allowed_names.is_some());
             let inside = SandboxFilter {
                 filter,

@@ -254,6 +254,7 @@ impl SlowPath {
             | Kind::ToReopen
             | Kind::ToRedispatch
             | Kind::ToOffer
+            | Kind::ToCheck
             | Kind::Opened => Err(DropReason::NotPunted),
         }
     }

@@ -8,13 +8,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
-use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
-use rustix::io::Errno;
+use rtnetlink::sys::{AsyncSocket as _, SocketAddr, TokioSocket};
 use tokio::runtime::Handle;
 
 use super::{
     OWN_FLOW, OWN_FLOW_MARK, Packets, Published, SERVED, TABLES, from_published_ports, with_mark,
 };
+use crate::host::wait_for_change;
 use crate::routing_rules::priority_of;
 use crate::{Error, Netlink, Netns, Result, Routed};
 
@@ -52,15 +52,7 @@ impl RoutingChanges {
 
     /// Waits until something has changed since the last call.
     pub async fn wait(&self) {
-        /// More than the socket's buffer holds. A container that never stops must not hold up the caller.
-        const MAX_MESSAGES: usize = 4096;
-        // An error says that messages were lost, which is a change too.
-        let _ = self.0.recv_from_full().await;
-        for _ in 0..MAX_MESSAGES {
-            if rustix::io::read(self.0.socket_ref(), &mut [0]) == Err(Errno::AGAIN) {
-                break;
-            }
-        }
+        wait_for_change(&self.0).await;
     }
 }
 

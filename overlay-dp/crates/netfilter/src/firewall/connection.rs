@@ -79,7 +79,7 @@ pub enum Nat {
     Masquerade,
     /// As other programs' postrouting chains say.
     ByRules,
-    /// Not at all, because `docker-proxy` is one of its ends. A rule that translates its destination counts as a drop.
+    /// Not at all, because `docker-proxy` is one of its ends. A rule that translates its destination may count as a drop.
     Proxied,
     /// It leads a port of its own to the server.
     Published {

@@ -177,10 +177,6 @@ pub fn about(reason: &str) -> &'static str {
             "the host forwarded it into a network past our nftables table, or it is for the host's \
              loopback address: see 'overlay-dp verify' on this host"
         }
-        "spoofed-offload" => {
-            "a container has asked for an offloaded checksum inside a header, which only a crafted \
-             frame does: find it with 'overlay-dp monitor --reason spoofed-offload'"
-        }
         "late-answer" => {
             "the connection has gone to another task, and isn't affected: if this is frequent, \
              check the load of the task that answered late"

@@ -99,7 +99,9 @@ impl SandboxTables {
         let (is_current, number) = match worker.map(|worker| worker.wanted.borrow()) {
             Some(last) => {
                 let is_same = last.filter == filter && last.has_aliases == has_aliases;
-                let is_there = last.port.netns == port.netns && last.port.sandbox == port.sandbox;
+                let is_there = last.port.netns == port.netns
+                    && last.port.sandbox == port.sandbox
+                    && last.port.bridge.is_some() == port.bridge.is_some();
                 (is_same && is_there, last.number + 1)
             }
             // An earlier agent may have left a table.

@@ -114,6 +114,8 @@ impl Run<'_, '_> {
         visit: usize,
         reached: Cond,
     ) -> io::Result<Vec<(Verdict, Cond)>> {
+        let may_redirect = self.walk.connection.nat == Nat::Proxied
+            && matches!(self.base.hook, Hook::Prerouting | Hook::Output);
         let mut evaluator = Evaluator {
             walk: self.walk,
             base: self.base,
@@ -146,6 +148,11 @@ impl Run<'_, '_> {
                 }
                 Statement::Record => {}
                 Statement::Update(lookup) => evaluator.update(lookup)?,
+                // `docker-proxy` listens on all of the host's addresses, and the rule may lead to one.
+                Statement::Verdict(Verdict::Translate) if may_redirect => {
+                    possible.push((Verdict::Drop, evaluator.unknown_test(&[])?));
+                    possible.push((Verdict::Accept, matches));
+                }
                 Statement::Verdict(verdict) => {
                     verdicts.push((verdict.clone(), std::mem::replace(&mut matches, NEVER)))
                 }

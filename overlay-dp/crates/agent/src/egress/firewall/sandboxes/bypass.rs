@@ -1,15 +1,18 @@
-//! Keeps a container from bypassing the table in its namespace with packet sockets.
+//! Keeps a container from bypassing its egress policies with packet sockets.
 //!
-//! This concerns Docker's ingress network and other drivers' bridges. The outer end of each such veth pair gets
-//! an [`IpOnlyFilter`]. Everything here blocks the thread.
+//! In Docker's ingress network and on other drivers' bridges, their frames miss the table in the container's namespace.
+//! On the gateway bridge, an offloaded checksum could overwrite a port after the host's table has seen it. So the
+//! outer end of each such veth pair gets an [`IpOnlyFilter`]. Everything here blocks the thread.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
+use nix::net::if_::if_nametoindex;
+use overlay_api::NetnsSpec;
 use overlay_bpf::IpOnlyFilter;
-use overlay_host::{Netlink, Netns};
+use overlay_host::{LinkInfo, Netlink, Netns};
 use tokio::runtime::Handle;
 
 use crate::local::ContainerPort;
@@ -33,19 +36,22 @@ impl BypassFilters {
     ) -> Result<bool> {
         let foreign = port.labels.foreign_networks();
         let foreign = Vec::from_iter(foreign.filter(|network| has_foreign && !network.is_lan));
+        let gateway = port.bridge.as_ref();
+        let gateway = gateway.and_then(|bridge| if_nametoindex(bridge.ifname.as_str()).ok());
         let mut before = std::mem::take(&mut self.attached);
         for (ifname, address) in addresses {
             let is_mesh = port.mesh_ip == Some(address.ip());
-            if !is_mesh && !foreign.iter().any(|network| network.contains(address.ip())) {
-                continue;
-            }
+            let is_foreign = foreign.iter().any(|network| network.contains(address.ip()));
+            let is_wanted = |outer: &LinkInfo| {
+                is_mesh || is_foreign || outer.master.is_some() && outer.master == gateway
+            };
             let namespaces = match &port.sandbox {
                 Some(sandbox) if is_mesh => overlay_namespaces(sandbox)?,
                 _ => vec![None],
             };
             for netns in namespaces {
                 let find = host.outer_end(inside, ifname, netns.as_ref());
-                let Some(outer) = Handle::current().block_on(find)? else {
+                let Some(outer) = Handle::current().block_on(find)?.filter(is_wanted) else {
                     continue;
                 };
                 let known = before
@@ -61,7 +67,8 @@ impl BypassFilters {
             }
         }
         before.values().for_each(|end| detach(end, port));
-        Ok(self.attached.len() >= foreign.len() + usize::from(port.mesh_ip.is_some()))
+        let dockers_own = usize::from(port.mesh_ip.is_some()) + usize::from(gateway.is_some());
+        Ok(self.attached.len() >= foreign.len() + dockers_own)
     }
 
     /// Removes all filters.
@@ -69,6 +76,19 @@ impl BypassFilters {
         let attached = std::mem::take(&mut self.attached);
         attached.values().for_each(|end| detach(end, port));
     }
+}
+
+/// Whether a running container may have `CAP_NET_ADMIN`. It could delete its table anyway, and the filters would stop
+/// what it needs that capability for: WireGuard and forwarded packets have no socket.
+pub fn has_net_admin(port: &ContainerPort) -> bool {
+    const CAP_NET_ADMIN: u64 = 1 << 12;
+    let NetnsSpec::Pid(pid) = port.netns else {
+        return false;
+    };
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
+    let bounding = bounding.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    bounding.is_some_and(|set| set & CAP_NET_ADMIN != 0)
 }
 
 fn detach(end: &(Option<Netns>, String), port: &ContainerPort) {

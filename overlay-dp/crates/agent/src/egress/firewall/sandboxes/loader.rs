@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Wanted;
-use super::bypass::BypassFilters;
+use super::bypass::{BypassFilters, has_net_admin};
 use crate::egress::firewall::conntrack::address_of;
 use crate::egress::firewall::reconcile::table_difference;
 use crate::egress::firewall::{aliases, tunnels};
@@ -108,6 +108,7 @@ impl Loader {
         }
         let filter = wanted.filter.as_ref();
         let restricting = filter.filter(|filter| filter.filter.enforces(Direction::Egress));
+        let restricting = restricting.filter(|_| !has_net_admin(&wanted.port));
         let Some(((inside, _), filter)) = self.loaded.as_ref().zip(restricting) else {
             self.bypass.detach(&wanted.port);
             return Ok(Progress::Done);
