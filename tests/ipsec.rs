@@ -8,7 +8,7 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{
     Container, Host, Lab, LabSpec, Load, Overlay, PacketSocket, check_broadcast, checksum_errors,
     iperf3, least, ping, test, wait_until,
@@ -221,12 +221,18 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
                 ping(&from.ns, *ip, 1, 3000, false).is_ok_and(|stats| stats.lost() == 0)
             })?;
         }
-        let tcp = iperf3(&from.ns, &to.ns, to.ips[to.ips.len() - 1], Load::Tcp, 1)?;
+        let mut routable = to.ips.iter().filter(|ip| !is_link_local(ip));
+        let last = routable.next_back().context("no address")?;
+        let tcp = iperf3(&from.ns, &to.ns, *last, Load::Tcp, 1)?;
         ensure!(tcp.gbit > least(0.01), "{tcp:?}");
         let errors = checksum_errors(&to.ns)?;
         ensure!(errors.is_empty(), "{errors:?}");
     }
     probes_are_answered(lab)
+}
+
+fn is_link_local(ip: &IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 fn esp_carries_everything(lab: &Lab, overlay: &Overlay) -> Result<()> {

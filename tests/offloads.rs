@@ -70,16 +70,18 @@ fn a_checksum_cant_overwrite_what_was_checked() {
                 sent += usize::from(is_accepted);
             }
             // This one is harmless. It comes last, and shows that the path works.
-            let harmless = frame.len() - TRAILER.len();
-            send(harmless)?;
-            let first = receiver.collect(1, HANG, |it| it.ends_with(&TRAILER[2..]))?;
-            let [first] = &first[..] else {
-                bail!("{what}: a harmless frame is lost");
-            };
-            ensure!(
-                first[..harmless] == frame[..harmless] && first != &frame,
-                "{what}: {first:x?} has arrived"
-            );
+            send(frame.len() - TRAILER.len())?;
+            loop {
+                let arrived = receiver.collect(1, HANG, |it| it.ends_with(&TRAILER[2..]))?;
+                let Some(arrived) = arrived.first() else {
+                    bail!("{what}: a harmless frame is lost");
+                };
+                let is_intact = |at: &usize| arrived[*at..][..2] == frame[*at..][..2];
+                ensure!(checked.iter().all(is_intact), "{what}: {arrived:x?}");
+                if !arrived.ends_with(TRAILER) {
+                    break;
+                }
+            }
         }
         ensure!(sent >= 5, "the kernel refuses most, so this tests little");
         let late = receiver.collect(1, Duration::from_millis(200), |it| it.ends_with(TRAILER))?;

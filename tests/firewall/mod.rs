@@ -25,6 +25,7 @@ use overlay_netfilter::firewall::{
     Change, Endpoint, Firewall, Nat, OriginKind, Publisher, Route, Stage, Switch,
 };
 
+use OriginKind::{Containers, Host, OtherAddress};
 use generate::Ingress;
 use probes::{Attempt, Probe, egress, probe};
 use wire::Wire;
@@ -49,18 +50,24 @@ struct Tally {
 
 #[test]
 fn predictions_agree_with_the_kernel() -> Result<()> {
-    check_seeds(SEEDS, |_| Ingress::Chain)
+    check_seeds(SEEDS, &[OtherAddress, Containers, Host], |_| Ingress::Chain)
 }
 
 #[test]
 fn predictions_for_port_mappings_agree_with_the_kernel() -> Result<()> {
-    check_seeds(MAPPING_SEEDS, |seed| match seed % 5 {
+    // The proxy's paths differ for so many clients that other addresses are hardly ever the only ones.
+    check_seeds(MAPPING_SEEDS, &[Containers, Host], |seed| match seed % 5 {
         4 => Ingress::Mappings,
         _ => Ingress::Proxy,
     })
 }
 
-fn check_seeds(default_count: u64, ingress_of: fn(u64) -> Ingress) -> Result<()> {
+/// For each of `kinds`, some port must change for these clients alone.
+fn check_seeds(
+    default_count: u64,
+    kinds: &[OriginKind],
+    ingress_of: fn(u64) -> Ingress,
+) -> Result<()> {
     let number = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse());
     let (first, count) = (
         number("OVERLAY_DP_FIRST_SEED", 0)?,
@@ -85,7 +92,7 @@ fn check_seeds(default_count: u64, ingress_of: fn(u64) -> Ingress) -> Result<()>
     }
     println!("{count} rule sets: {tally:?}");
     ensure!(
-        count < default_count || tally.is_meaningful(),
+        count < default_count || tally.is_meaningful(kinds),
         "too few certain or exact predictions: {tally:?}"
     );
     Ok(())
@@ -224,18 +231,14 @@ fn check_prediction(firewall: &mut Firewall, attempt: &Attempt, tally: &mut Tall
 impl Tally {
     /// Doubting every packet or refusing every switch would never be wrong. A port that is reported
     /// without a change may have one for other clients than the test's.
-    fn is_meaningful(&self) -> bool {
+    fn is_meaningful(&self, kinds: &[OriginKind]) -> bool {
         100 * (self.certain_passes + self.certain_drops) >= 85 * self.packets
             && 100 * self.certain_drops >= 5 * self.packets
             && 100 * self.changed_ports >= 10 * self.ports
             && 100 * self.changed_ports >= 70 * self.reported_ports
             && 100 * self.remedied_ports >= 50 * self.changed_ports
-            && [
-                OriginKind::OtherAddress,
-                OriginKind::Containers,
-                OriginKind::Host,
-            ]
-            .iter()
-            .all(|kind| self.changed_only_for.contains_key(kind))
+            && kinds
+                .iter()
+                .all(|kind| self.changed_only_for.contains_key(kind))
     }
 }

@@ -10,7 +10,7 @@ use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::call;
+use overlay_api::client::{call, get, post};
 use overlay_api::policies::{DefaultInfo, PolicyAdd, PolicyDefault, PolicyInfo, Suggestions};
 use overlay_core::model::is_same_name;
 use overlay_core::policy::{
@@ -260,14 +260,13 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
             })
         }
         PolicyCommand::Ls { network, listing } => {
-            let mut all: Vec<PolicyInfo> =
-                call(instance, Method::GET, "/v1/policies", none).await?;
+            let mut all: Vec<PolicyInfo> = get(instance, "/v1/policies").await?;
             let is_on = |p: &PolicyInfo, name: &String| is_same_name(&p.network, name);
             all.retain(|p| network.as_ref().is_none_or(|name| is_on(p, name)));
             listing.print(json, &all, |it| it.name.clone(), rows)
         }
         PolicyCommand::Inspect { names } => {
-            let ask = async |name: &String| call(instance, Method::GET, &path(name), none).await;
+            let ask = async |name: &String| get(instance, &path(name)).await;
             let found: Batch<PolicyInfo> = Batch::of(&names, ask).await;
             found.print(json, rows)
         }
@@ -306,9 +305,9 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
                         network,
                         action: action.into(),
                     };
-                    vec![call(instance, Method::POST, PATH, Some(&ask)).await?]
+                    vec![post(instance, PATH, &ask).await?]
                 }
-                None => call(instance, Method::GET, PATH, none).await?,
+                None => get(instance, PATH).await?,
             };
             print(json, &defaults, || {
                 let rows = defaults.iter().map(|DefaultInfo { default, waiting }| {

@@ -61,14 +61,21 @@ pub fn start(bed: &mut Bed) -> Result<()> {
 
 /// Deploys or updates the stacks, and waits until their tasks run.
 pub fn deploy(bed: &Bed, stacks: &[Stack]) -> Result<()> {
-    manage(bed, stacks, |stack| {
-        let file = write_file(bed, stack, Form::Deployed)?;
-        Ok(format!(
-            "stack deploy --resolve-image never -c {} {}",
-            file.display(),
-            stack.name()
-        ))
-    })?;
+    let start = |stack: &Stack| {
+        let (file, name) = (write_file(bed, stack, Form::Deployed)?, stack.name());
+        let line = format!(
+            "stack deploy --resolve-image never -c {} {name}",
+            file.display()
+        );
+        bed.docker(1).start_docker(&line, &[])
+    };
+    for command in stacks
+        .iter()
+        .map(start)
+        .collect::<Result<Vec<Background>>>()?
+    {
+        command.finish(EVENTUALLY)?.ok()?;
+    }
     wait_slowly("the stacks run", || {
         let snapshot = Snapshot::of_tasks(&api(bed, 1))?;
         for stack in stacks {
@@ -99,8 +106,10 @@ pub fn deploy(bed: &Bed, stacks: &[Stack]) -> Result<()> {
 
 /// Removes the stacks, and waits until Docker can deploy them again.
 pub fn remove(bed: &Bed, stacks: &[Stack]) -> Result<()> {
-    manage(bed, stacks, |stack| {
-        Ok(format!("stack rm {}", stack.name()))
+    let names = Vec::from_iter(stacks.iter().map(Stack::name)).join(" ");
+    // Swarm refuses to remove a network until it has noticed that the tasks are to end.
+    wait_slowly("Swarm removes the stacks", || {
+        Ok(bed.docker(1).docker(&format!("stack rm {names}")).is_ok())
     })?;
     for node in 1..=NODES {
         wait_slowly("the stacks' containers and networks are gone", || {
@@ -272,15 +281,6 @@ fn enter(bed: &Bed, node: usize, container: &str, name: &str) -> Result<Machine>
         .with_context(|| format!("{name} has ended"))?;
     let label = format!("probed{}", COUNT.fetch_add(1, Ordering::Relaxed));
     Machine::open(name, &bed.lab.adopt(&label, pid.try_into()?)?, true)
-}
-
-/// Runs a command of Docker on the manager, for all stacks at once.
-fn manage(bed: &Bed, stacks: &[Stack], line: impl Fn(&Stack) -> Result<String>) -> Result<()> {
-    let start = |stack| bed.docker(1).start_docker(&line(stack)?, &[]);
-    let running: Vec<Background> = stacks.iter().map(start).collect::<Result<_>>()?;
-    running
-        .into_iter()
-        .try_for_each(|command| command.finish(EVENTUALLY)?.ok().map(drop))
 }
 
 fn write_file(bed: &Bed, stack: &Stack, form: Form) -> Result<PathBuf> {
