@@ -147,7 +147,7 @@ fn require_esp(lab: &Lab, [one, two]: [IpAddr; 2], selector: &str, mode: &str) -
         );
         for (host, direction) in lab.hosts().iter().zip(directions) {
             host.ns.run(&format!(
-                "ip xfrm state add {ends} {esp} spi 0x100{spi} aead rfc4106(gcm(aes)) 0x{key} 128"
+                "ip xfrm state add {ends} proto esp spi 0x100{spi} mode {mode} aead rfc4106(gcm(aes)) 0x{key} 128"
             ))?;
             policy(
                 host,

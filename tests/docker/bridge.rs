@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Dockerd, Lab, Ns, Outside, Told, wait_until};
 
-use super::bed::{SOON, pings};
+use super::bed::{DRIVERS, SOON, pings};
 use super::ways::serve;
 
 /// Whether a connection's first packets get an answer.
@@ -49,6 +49,35 @@ pub fn ports_that_docker_chooses(lab: &Lab, docker: &Dockerd, outside: &Outside)
     docker
         .docker("rm -f peer any-port all-ports range")
         .map(drop)
+}
+
+/// Docker chooses the network with the default route, so that must not decide. Needs the same as
+/// [`ports_that_docker_chooses`].
+pub fn egress_obeys_each_network(lab: &Lab, docker: &Dockerd, outside: &Outside) -> Result<()> {
+    let (host, server) = (docker.host(), (outside.ip, 7000).into());
+    docker.docker(&format!(
+        "network create {DRIVERS} -o overlay-dp.network=second second"
+    ))?;
+    docker.run("both", "--network uber-net")?;
+    docker.docker("network connect second both")?;
+    let ns = serve(lab, docker, "both", "both")?;
+    for network in ["uber-net", "second"] {
+        let add = |name: &str, peer: &str| {
+            host.overlay(&format!(
+                "policy add {name} --network {network} --egress --from container:both --to {peer}"
+            ))
+        };
+        ensure!(connects(&ns, server));
+        add("others", "container:both")?;
+        ensure!(!connects(&ns, server), "{network} is ignored");
+        add("server", &outside.ip.to_string())?;
+        ensure!(connects(&ns, server), "{network} admits nothing");
+        host.overlay("verify")?;
+        host.overlay("policy rm others server")?;
+    }
+    docker.docker("rm -f both")?;
+    docker.docker("network rm second")?;
+    host.overlay_any("network rm second").map(drop)
 }
 
 fn policies_apply(lab: &Lab, docker: &Dockerd, outside: &Outside) -> Result<()> {

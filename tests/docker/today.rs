@@ -49,6 +49,7 @@ fn names_of_all_networks() {
         let outside = Outside::connect(lab)?;
         Teller::serve(&outside.ns, 7000, "outside")?;
         super::bridge::ports_that_docker_chooses(lab, one, &outside)?;
+        super::bridge::egress_obeys_each_network(lab, one, &outside)?;
         super::dns::queries_reach_their_server(lab, &bed.dockers, &outside)?;
 
         super::labels::labels_apply_from_the_first_packet(&bed.dockers)?;

@@ -249,6 +249,15 @@ pub enum PolicyError {
 }
 
 impl Policy {
+    /// [`Policy::compiled`], with the addresses that a container has resolved from its DNS name.
+    pub fn compiled_with(&self, resolved: Option<&Resolved>) -> Rule {
+        let mut rule = self.compiled();
+        let ips = self.rule.domain().and_then(|name| resolved?.get(name));
+        rule.peers
+            .extend(ips.into_iter().flatten().map(|ip| Peer::from(*ip)));
+        rule
+    }
+
     /// The policy's rule. One whose peer is a container, a stack or a DNS name has no peers yet: only the
     /// tables know what these stand for.
     pub fn compiled(&self) -> Rule {

@@ -21,7 +21,7 @@ pub use rules::{ALLOW, DENY, Direction, Filter, HIDDEN, ICMP, Query, RuleKey, Se
 
 use crate::conntrack::{Certainty, Headers, Part, Scratch};
 use crate::counters::DropReason;
-use crate::layout::{FdbEntry, FdbKey, NeighbourKey};
+use crate::layout::{FdbEntry, FdbKey, NeighbourKey, PORT_REDIRECTS};
 use crate::verdict::{Frame, Tables, is_outside4, is_outside6};
 use crate::wire::{PROTO_ICMPV6, be16, copy_ip, mac_eq, unmap_v4, words};
 use connections::{find_reply, find_translated, may_be_reply, track};
@@ -75,7 +75,7 @@ pub struct Evaluation {
     pub port: u32,
     /// Not 0 if the container's own host has sent the packet.
     pub from_host: u32,
-    /// Not 0 if the container sends the packet to its host.
+    /// The ifindex of the router port if the container sends the packet to its host, or 0.
     to_host: u32,
     /// Not 0 if the flow has an entry of [`Certainty::UNKNOWN`] for the other direction.
     is_disputed: u32,
@@ -259,7 +259,10 @@ fn evaluate<T: Tables>(
     if certainty == Certainty::LIKELY && actions & DENY == 0 {
         return Ok(Passage::Direct);
     }
-    let is_deferred = scratch.policy.to_host != 0;
+    // Only kube-proxy changes a packet's destination after this.
+    let is_deferred = sets.pod != 0
+        && (tables.port(scratch.policy.to_host))
+            .is_some_and(|router| router.flags & PORT_REDIRECTS != 0);
     if actions & ENFORCED != ALLOW || !(is_deferred || admits(tables, scratch, sets.pod)) {
         if direction == Direction::Ingress && is_reset_from_vip(tables, scratch) {
             return Ok(Passage::Direct);
@@ -268,7 +271,7 @@ fn evaluate<T: Tables>(
     }
     scratch.policy.audited = (actions & !ENFORCED) as u32;
     track(tables.conntrack(), scratch, filter, direction)?;
-    Ok(match scratch.policy.to_host != 0 && sets.pod != 0 {
+    Ok(match is_deferred {
         true => Passage::ViaHost,
         false => Passage::Direct,
     })
@@ -287,8 +290,8 @@ fn is_reset_from_vip<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
 /// Fills in the query for the parsed frame. Returns false if the frame is invalid, or has another
 /// endpoint's address as that of the peer.
 ///
-/// A sender's own host has checked its address. But a container with `CAP_NET_RAW` can leave a
-/// checksum to the kernel or the NIC, and have it written over the address after that check.
+/// A sender's own host has checked its address. But an [offloaded checksum](crate::punt::Kind::ToCheck) can
+/// overwrite it afterwards, in a jumbo frame or on a host with release 0.8.0.
 #[inline(always)]
 fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) -> bool {
     let Scratch {
@@ -333,7 +336,6 @@ fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) 
         return !is_foreign;
     }
     (query.group, query.identity) = (Subject::OUTSIDE, 0);
-    let is_own_host = peer.port().is_some();
     if !is_ingress {
         // The agent answers for the gateway's own addresses, and other containers need no router.
         let is_routed = peer.is_router() && !is_foreign
@@ -343,8 +345,8 @@ fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) 
                     true => is_outside4(it, unmap_v4(&query.ip)),
                     false => is_outside6(it, &query.ip),
                 });
-        policy.to_host = (is_own_host && is_routed).into();
-    } else if is_own_host && policy.from_host != 0 {
+        policy.to_host = peer.port().filter(|_| is_routed).unwrap_or(0);
+    } else if peer.port().is_some() && policy.from_host != 0 {
         query.role = Subject::OWN_HOST;
     } else if is_foreign {
         query.role = Subject::CONTAINER;

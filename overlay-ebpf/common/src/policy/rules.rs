@@ -57,7 +57,7 @@ impl Direction {
 pub struct Sets {
     /// From `overlay-dp policy`.
     pub network: u64,
-    /// From Kubernetes' NetworkPolicy objects.
+    /// From Kubernetes' NetworkPolicy objects, or from a Docker container's other networks.
     pub pod: u64,
 }
 

@@ -163,6 +163,10 @@ fn recover(bed: &Bed) -> Result<()> {
     wait_slowly("both nodes have the same state", || {
         let [manager, worker] = [status(MANAGER)?, status(WORKER)?];
         Ok(manager["conflicts"][0].is_null() && manager["version"] == worker["version"])
+    })?;
+    // The manager has enforced its outdated state so far.
+    wait_slowly("the manager has applied it", || {
+        Ok(bed.lab.host(MANAGER).differences()?.is_empty())
     })
 }
 

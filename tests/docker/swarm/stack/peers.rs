@@ -1,7 +1,7 @@
 //! `stack:NAME` admits a stack's services, and not what inherits their names' prefix or their addresses.
 //!
 //! ```text
-//!   team_api, team_late, team_fake, heir ── host1 ─ router ─ host2 ── vault_db
+//!   team_api, team_late, team_fake, successor ── host1 ─ router ─ host2 ── vault_db
 //! ```
 
 use std::net::SocketAddr;
@@ -90,18 +90,27 @@ pub fn a_stack_is_admitted_as_a_whole(bed: &mut Bed) -> Result<()> {
     bed.docker(1).docker("service rm team_late")?;
     let options = format!("--network {NETWORK} --ip {address}");
     wait_slowly("Swarm has given the address to a container", || {
-        bed.docker(1).docker_any("rm -f heir")?;
-        bed.docker(1).run("heir", &options).map(|()| true)
+        bed.docker(1).docker_any("rm -f successor")?;
+        bed.docker(1).run("successor", &options).map(|()| true)
     })?;
-    let (heir, _) = bed.docker(1).adopt(bed.lab, "heir", NETWORK)?;
+    let (successor, _) = bed.docker(1).adopt(bed.lab, "successor", NETWORK)?;
     let neighbour = ip(bed.docker(1), &bed.task(1, "team_api")?, NETWORK)?;
-    ensure!(connects(&heir, (neighbour, 80).into()) && connects(&api, server));
-    ensure!(!connects(&heir, server), "it passes for the removed task");
+    ensure!(connects(&successor, (neighbour, 80).into()) && connects(&api, server));
+    ensure!(
+        !connects(&successor, server),
+        "it passes for the removed task"
+    );
     bed.start_agent(2, "")?;
 
     host.overlay("policy rm team")?;
-    wait_slowly("the container is admitted", || Ok(connects(&heir, server)))?;
-    for line in ["rm -f heir", "service rm team_fake", "stack rm team vault"] {
+    wait_slowly("the container is admitted", || {
+        Ok(connects(&successor, server))
+    })?;
+    for line in [
+        "rm -f successor",
+        "service rm team_fake",
+        "stack rm team vault",
+    ] {
         bed.docker(1).docker(line)?;
     }
     wait_slowly("the network is gone", || {

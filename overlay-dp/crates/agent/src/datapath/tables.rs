@@ -184,7 +184,7 @@ impl Datapath {
         self.tables.write().own_policies_set(ifindex, own);
     }
 
-    /// Sets the other networks whose policies a port's clients from outside must pass.
+    /// Sets the other networks whose policies a port's traffic with the outside must pass.
     pub fn set_other_networks(&self, ifindex: u32, others: Vec<OtherNetwork>) {
         self.tables.write().other_networks_set(ifindex, others);
     }

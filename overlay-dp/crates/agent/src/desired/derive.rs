@@ -67,7 +67,7 @@ pub struct Port {
     pub siblings: Vec<u32>,
     /// Its policies.
     pub policies: PortPolicies,
-    /// The other networks whose policies its clients from outside must pass.
+    /// The other networks whose policies its traffic with the outside must pass.
     pub other_networks: Vec<OtherNetwork>,
     /// Its address in Docker's ingress network, unless its network leaves published ports to Docker.
     pub filtered_mesh_ip: Option<IpAddr>,
@@ -220,14 +220,22 @@ impl Inputs<'_> {
             .chain(siblings().flat_map(|sibling| sibling.publish.clone()))
             .map(|publish| (publish.protocol, publish.ports()));
         let published = BTreeSet::from_iter(served.clone().chain(elsewhere));
-        // With Docker, users don't choose the network that carries a port. A task has an address in Docker's ingress
-        // network from its start, while its ports may be known later here than on other hosts.
-        let may_carry_ports =
-            port.docker.is_some() && (!published.is_empty() || port.mesh_ip.is_some());
-        let other_networks = siblings()
-            .filter(|sibling| may_carry_ports && sibling.ifindex() != ifindex)
-            .filter_map(|sibling| PortPolicies::derive(self.state, sibling).for_outside)
-            .collect();
+        // With Docker, users don't choose the network that carries a port or the default route. A task has an address in
+        // Docker's ingress network from its start, while its ports may be known later here than on other hosts.
+        let may_carry_ports = !published.is_empty() || port.mesh_ip.is_some();
+        let mut other_networks = Vec::new();
+        for sibling in siblings().filter(|it| port.docker.is_some() && it.ifindex() != ifindex) {
+            for mut other in PortPolicies::derive(self.state, sibling).for_outside {
+                let applies = if other.direction == PolicyDirection::Ingress {
+                    may_carry_ports
+                } else {
+                    // With the bridge, only crafted packets leave this way.
+                    other.resolver = port.bridge.is_none().then(|| sibling.ifindex());
+                    !policies.for_outside.iter().any(|own| own.is_like(&other))
+                };
+                other_networks.extend(applies.then_some(other));
+            }
+        }
         Some(Port {
             port: port.clone(),
             check: health_check(self.state, endpoint),

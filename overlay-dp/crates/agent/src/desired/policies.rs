@@ -35,8 +35,9 @@ pub struct PortPolicies {
     /// The directions in which a label is enforced for the whole container. There the port's policies also
     /// apply to traffic with the outside through other drivers' networks.
     pub container_wide: BTreeSet<PolicyDirection>,
-    /// What they mean for the clients from outside that come through another of the container's networks.
-    pub for_outside: Option<OtherNetwork>,
+    /// What they mean for traffic with the outside through another of the container's networks, in each direction
+    /// that they restrict.
+    pub for_outside: Vec<OtherNetwork>,
 }
 
 impl PortPolicies {
@@ -100,15 +101,14 @@ impl PortPolicies {
         let network = state
             .network(endpoint.vni)
             .filter(|network| !network.internal);
-        this.for_outside = network.and_then(|network| {
-            let subnets = network.subnets().map(|family| family.subnet).collect();
-            let applicable = if is_closed { &closed } else { &applicable };
-            OtherNetwork::new(
-                (&network.name, subnets),
-                applicable,
-                &own.for_other_networks,
-            )
-        });
+        let applicable = if is_closed { &closed } else { &applicable };
+        this.for_outside
+            .extend(DIRECTIONS.into_iter().filter_map(|direction| {
+                let subnets = network?.subnets().map(|family| family.subnet).collect();
+                let (network, policies) =
+                    ((network?.name.as_str(), subnets), (applicable, direction));
+                OtherNetwork::new(network, policies, &own.for_other_networks)
+            }));
         if own.is_closed {
             this.container_wide.extend(DIRECTIONS);
         }

@@ -194,7 +194,7 @@ impl Policies {
     }
 }
 
-/// Applies a change of the other networks whose policies a port's clients from outside must pass.
+/// Applies a change of the other networks whose policies a port's traffic with the outside must pass.
 pub fn apply_other_networks(Delta { key, before, after }: &Delta<u32, Port>, datapath: &Datapath) {
     let [had, has] =
         [before, after].map(|port| port.as_ref().map_or(&[][..], |port| &port.other_networks));

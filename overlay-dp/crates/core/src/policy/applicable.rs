@@ -75,12 +75,19 @@ impl<'a> Applicable<'a> {
         direction: PolicyDirection,
         resolve: impl FnMut(&'a Policy) -> Rule,
     ) -> Option<Vec<Rule>> {
-        let mut rules = Vec::from_iter(self.of(direction).map(resolve));
+        let rules = self.of(direction).map(resolve).collect();
+        self.default_action(direction).complete(rules)
+    }
+}
+
+impl DefaultAction {
+    /// Adds the rules for what no policy matches. Returns `None` if everything passes.
+    pub fn complete(self, mut rules: Vec<Rule>) -> Option<Vec<Rule>> {
         let for_all = |action| Rule {
             action,
             ..Rule::allow(vec![Peer::Any])
         };
-        match self.default_action(direction) {
+        match self {
             DefaultAction::Deny => {}
             DefaultAction::Audit => {
                 rules.extend([Effect::Allow, Effect::AuditIsolate].map(for_all))

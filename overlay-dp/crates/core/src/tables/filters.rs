@@ -29,8 +29,8 @@ pub(super) struct Filters {
     own: HashMap<u32, OwnPolicies>,
     /// Those of these ports that have a container or a stack as a peer.
     naming: BTreeSet<u32>,
-    /// The other networks whose policies apply to a port's clients from outside. These take the place of a pod's
-    /// ingress rules.
+    /// The other networks whose policies apply to a port's traffic with the outside. These take the place of a pod's
+    /// rules.
     other_networks: HashMap<u32, Vec<OtherNetwork>>,
     /// The addresses that the containers have resolved.
     resolved: HashMap<u32, Resolved>,
@@ -91,7 +91,7 @@ impl Tables {
         self.refilter(ifindex);
     }
 
-    /// Sets the other networks whose policies a port's clients from outside must pass. They outlast the port.
+    /// Sets the other networks whose policies a port's traffic with the outside must pass. They outlast the port.
     pub fn other_networks_set(&mut self, ifindex: u32, others: Vec<OtherNetwork>) {
         if others.is_empty() {
             self.filters.other_networks.remove(&ifindex);
@@ -107,7 +107,12 @@ impl Tables {
             false => self.filters.resolved.insert(ifindex, resolved),
             true => self.filters.resolved.remove(&ifindex),
         };
-        self.refilter(ifindex);
+        let is_resolver = |other: &OtherNetwork| other.resolver == Some(ifindex);
+        let siblings = self.filters.other_networks.iter();
+        let siblings = siblings.filter(|(_, others)| others.iter().any(is_resolver));
+        for ifindex in Vec::from_iter(siblings.map(|(sibling, _)| *sibling).chain([ifindex])) {
+            self.refilter(ifindex);
+        }
     }
 
     /// Records whether the FDB map has room for all entries.
@@ -176,9 +181,16 @@ impl Tables {
         }
         let second = denying(pod)?;
         if let Some(others) = self.filters.other_networks.get(&ifindex) {
-            let names = Vec::from_iter(others.iter().map(OtherNetwork::name)).join(", ");
+            let others = others
+                .iter()
+                .filter(|other| other.direction == direction.into());
+            let names = Vec::from_iter(others.map(OtherNetwork::name)).join(", ");
+            let what = match direction {
+                Direction::Ingress => "clients from outside",
+                Direction::Egress => "connections to the outside",
+            };
             return Some(format!(
-                "clients from outside must also pass the policies of its other networks: {names}"
+                "{what} must also pass the policies of its other networks: {names}"
             ));
         }
         Some(match second.isolated_by() {
@@ -268,11 +280,13 @@ impl Filters {
     ) -> bool {
         self.refiltered.insert(ifindex);
         let policies = &net.policies;
-        let outside = self
-            .other_networks
-            .get(&ifindex)
-            .map(|others| OutsideRules::new(others, net.network.as_ref(), &self.public_subnets));
-        let OutsideRules { enforced, audited } = outside.unwrap_or_default();
+        let outside = |direction: Direction| {
+            let others = self.other_networks.get(&ifindex)?.iter();
+            let others = others.filter(|other| other.direction == direction.into());
+            let (carrier, subnets) = (net.network.as_ref(), &self.public_subnets);
+            Some(OutsideRules::new(others, carrier, subnets, &self.resolved))
+        };
+        let OutsideRules { enforced, audited } = outside(Direction::Ingress).unwrap_or_default();
         let network = RuleSets::new(|direction| {
             let (port, peers) = (
                 (port, self.own.get(&ifindex)),
@@ -307,6 +321,8 @@ impl Filters {
         });
         let mut pod = self.pods.get(&ifindex).cloned().unwrap_or_default();
         pod.ingress = pod.ingress.or_else(|| Some(self.shared_set(enforced?)));
+        let leaving = || Some(self.shared_set(outside(Direction::Egress)?.enforced?));
+        pod.egress = pod.egress.or_else(leaving);
         let id = |sets: &RuleSets, direction| sets.get(direction).map_or(0, |set| set.id());
         let [ingress, egress] = Direction::ALL.map(|direction| Sets {
             network: id(&network, direction),

@@ -1,42 +1,50 @@
-//! The policies of a container's other networks. Clients from outside must pass these too, because a published port
-//! may lead through any of its networks.
+//! The policies of a container's other networks. Its traffic with the outside must pass these too, because a published
+//! port or a route may lead through any of its networks.
+
+use std::collections::HashMap;
 
 use ipnetwork::IpNetwork;
 
 use crate::model::{Network, SubnetAlias, covers};
-use crate::policy::{Applicable, DefaultAction, Policy, PolicyDirection, Selector};
+use crate::policy::{Applicable, DefaultAction, Policy, PolicyDirection, Resolved, Selector};
 use crate::rules::{Peer, Rule, admitted_by_all, audited_outside};
 
-/// What one of a container's networks means for clients from outside.
+/// What one of a container's networks means for one direction of its traffic with the outside.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OtherNetwork {
+    /// That direction.
+    pub direction: PolicyDirection,
+    /// The ifindex of the port whose resolved addresses its `dns:` policies allow. Without one, they allow none.
+    pub resolver: Option<u32>,
     name: String,
     subnets: Vec<IpNetwork>,
     /// What happens to the traffic that no policy matches.
     default: DefaultAction,
-    /// The ingress policies whose peer may be outside.
+    /// The policies whose peer may be outside.
     policies: Vec<Policy>,
 }
 
 impl OtherNetwork {
     /// Picks from the policies that apply to the container on the network with this name and these subnets. Returns
-    /// `None` if they admit all clients. Policies in `for_containers` only mean containers, whatever their addresses.
+    /// `None` if they admit everything. Policies in `for_containers` only mean containers, whatever their addresses.
     pub fn new(
         (name, subnets): (&str, Vec<IpNetwork>),
-        applicable: &Applicable<'_>,
+        (applicable, direction): (&Applicable<'_>, PolicyDirection),
         for_containers: &[String],
     ) -> Option<OtherNetwork> {
         let may_be_outside = |policy: &&Policy| match policy.rule.peer() {
-            Selector::Any | Selector::Outside => true,
+            Selector::Any | Selector::Outside | Selector::Dns(_) => true,
             peer => peer.addresses().is_some_and(|range| {
                 !subnets.iter().any(|subnet| covers(*subnet, range))
                     && !for_containers.contains(&policy.name)
             }),
         };
-        let policies = applicable.of(PolicyDirection::Ingress);
+        let policies = applicable.of(direction);
         let policies = Vec::from_iter(policies.filter(may_be_outside).cloned());
-        let default = applicable.default_action(PolicyDirection::Ingress);
+        let default = applicable.default_action(direction);
         (default != DefaultAction::Allow || !policies.is_empty()).then(|| OtherNetwork {
+            direction,
+            resolver: None,
             name: name.to_owned(),
             subnets,
             default,
@@ -49,12 +57,25 @@ impl OtherNetwork {
         &self.name
     }
 
-    /// Its rules for the clients that come through a network with the subnets `carrier`. Clients within either
-    /// network's subnets have [aliases](SubnetAlias::of_clients).
-    pub fn rules(&self, carrier: &[IpNetwork], public_subnets: &[IpNetwork]) -> Vec<Rule> {
+    /// Whether both admit the same, as when all their policies come from a container's labels.
+    pub fn is_like(&self, other: &OtherNetwork) -> bool {
+        let [own, theirs] = [self, other].map(|one| one.policies.iter().map(|policy| &policy.rule));
+        (self.direction, self.default) == (other.direction, other.default) && own.eq(theirs)
+    }
+
+    /// Its rules for what passes through a network with the subnets `carrier`. Clients within either network's
+    /// subnets have [aliases](SubnetAlias::of_clients).
+    pub fn rules(
+        &self,
+        carrier: &[IpNetwork],
+        public_subnets: &[IpNetwork],
+        resolved: Option<&Resolved>,
+    ) -> Vec<Rule> {
         let with_aliases = |policy: &Policy| {
-            let mut rule = policy.compiled();
-            if let Some(range) = policy.rule.peer().addresses() {
+            let mut rule = policy.compiled_with(resolved);
+            if let Some(range) = policy.rule.from.addresses()
+                && self.direction == PolicyDirection::Ingress
+            {
                 let subnets = self.subnets.iter().chain(carrier);
                 for subnet in subnets.filter(|subnet| subnet.is_ipv4() == range.is_ipv4()) {
                     let denies = rule.action.denies();
@@ -64,13 +85,14 @@ impl OtherNetwork {
             }
             rule
         };
-        let applicable = Applicable::new(self.default, &self.policies, &[]);
-        let rules = applicable.compile(PolicyDirection::Ingress, with_aliases);
+        let rules = self
+            .default
+            .complete(self.policies.iter().map(with_aliases).collect());
         rules.unwrap_or_else(|| vec![Rule::allow(vec![Peer::Any])])
     }
 }
 
-/// What the other networks add to a port's ingress rules.
+/// What the other networks add to a port's rules in one direction.
 #[derive(Default)]
 pub(super) struct OutsideRules {
     /// A second rule set, which admits all containers. `None` if it would admit everything.
@@ -81,18 +103,26 @@ pub(super) struct OutsideRules {
 
 impl OutsideRules {
     /// The rules for a port in the network `carrier`.
-    pub fn new(
-        others: &[OtherNetwork],
+    pub fn new<'a>(
+        others: impl Iterator<Item = &'a OtherNetwork>,
         carrier: Option<&Network>,
         public_subnets: &[IpNetwork],
+        resolved: &HashMap<u32, Resolved>,
     ) -> OutsideRules {
         let subnets = carrier.into_iter().flat_map(Network::subnets);
         let subnets = Vec::from_iter(subnets.map(|family| family.subnet));
-        let all = others.iter();
-        let all = Vec::from_iter(all.map(|other| other.rules(&subnets, public_subnets)));
+        let mut peers = vec![Peer::Container];
+        let all = Vec::from_iter(others.map(|other| {
+            if other.direction == PolicyDirection::Egress {
+                // The gateway's DNS server is this network's own affair.
+                peers.extend(subnets.iter().copied().map(Peer::from));
+            }
+            let resolved = other.resolver.and_then(|ifindex| resolved.get(&ifindex));
+            other.rules(&subnets, public_subnets, resolved)
+        }));
         let mut enforced = admitted_by_all(&all);
         let is_open = enforced.iter().all(|rule| rule.ports.is_none());
-        enforced.push(Rule::allow(vec![Peer::Container]));
+        enforced.push(Rule::allow(peers));
         let audited = all.iter().flatten();
         OutsideRules {
             enforced: (!is_open).then_some(enforced),

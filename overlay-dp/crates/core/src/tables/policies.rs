@@ -101,16 +101,10 @@ impl NetPolicies {
         let applicable = Applicable::new(self.default, of_network.chain(labels), of_image);
         let compile = |resolved: Option<&Resolved>| {
             applicable.compile(direction, |policy| {
-                let mut rule = resolve(policy, names, network, subnets);
+                let mut rule = resolve(policy, (names, resolved), network, subnets);
                 if own.is_some_and(|own| own.for_other_networks.contains(&policy.name)) {
                     rule.peers.clear();
                 }
-                let ips = policy
-                    .rule
-                    .domain()
-                    .and_then(|pattern| resolved?.get(pattern));
-                rule.peers
-                    .extend(ips.into_iter().flatten().map(|ip| Peer::from(*ip)));
                 rule
             })
         };
@@ -127,11 +121,11 @@ impl NetPolicies {
 /// unknown may be meant: no such policy allows it, and each that denies also denies it.
 fn resolve(
     policy: &Policy,
-    names: &Names,
+    (names, resolved): (&Names, Option<&Resolved>),
     network: Option<&Network>,
     subnets: &[IpNetwork],
 ) -> Rule {
-    let mut rule = policy.compiled();
+    let mut rule = policy.compiled_with(resolved);
     if let Selector::Container(name) = policy.rule.peer() {
         let mut ips = names.addresses(policy.vni, name);
         if matches!(rule.action, Effect::Deny | Effect::AuditDeny) {

@@ -8,7 +8,7 @@ use overlay_api::policies::{PolicyDefault, PolicyInfo};
 use overlay_api::requests::Release;
 use overlay_api::services::ServiceInfo;
 use overlay_core::model::{Ingress, Protocol, Stack};
-use overlay_core::policy::{Applicable, Policy, PolicyProtocol};
+use overlay_core::policy::{Applicable, Policy, PolicyDirection, PolicyProtocol};
 use overlay_core::rules::{Rule, Traffic, admitted_by_all, query_for, sample_addresses};
 use overlay_core::tables::OtherNetwork;
 
@@ -115,8 +115,12 @@ impl Cluster {
         // No policy can name a stack while a host runs 0.8.0.
         let own = Applicable::select(own, &names, Some(&service.name), &Stack::Unknown, &ips);
         let applicable = Applicable::new(default.map(|it| it.action).unwrap_or_default(), own, &[]);
-        let other = OtherNetwork::new((name, vec![network.subnet]), &applicable, &[])?;
-        Some(other.rules(&[], &[]))
+        let other = OtherNetwork::new(
+            (name, vec![network.subnet]),
+            (&applicable, PolicyDirection::Ingress),
+            &[],
+        )?;
+        Some(other.rules(&[], &[], None))
     }
 }
 

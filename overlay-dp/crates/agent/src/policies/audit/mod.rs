@@ -285,7 +285,7 @@ impl Audit {
         let direction = PolicyDirection::Ingress;
         let audited = self.ports.iter().filter(|(ifindex, Audited { port, .. })| {
             let is_sibling = port.port.docker.is_some()
-                && port.policies.for_outside.is_some()
+                && !port.policies.for_outside.is_empty()
                 && port.siblings.contains(&key.ifindex);
             (**ifindex == key.ifindex || is_sibling) && port.policies.audited.contains(&direction)
         });
