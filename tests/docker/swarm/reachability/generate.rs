@@ -59,21 +59,25 @@ struct Generator {
 
 impl Generator {
     fn create(&mut self) {
-        for index in 0..self.pick(&[2, 2, 3]) {
+        for (index, key) in NETWORKS.into_iter().enumerate().take(self.pick(&[2, 2, 3])) {
             let default = self.pick(&["allow", "allow", "allow", "deny", "audit"]);
             let subnet = format!("10.{}.{index}.0/24", 100 + self.stack.seed % 100);
             self.stack.networks.push(Network {
-                key: NETWORKS[index],
+                key,
                 is_internal: index > 0 && self.rng.random_bool(0.35),
                 subnet: self.rng.random_bool(0.5).then_some(subnet),
                 default,
                 has_default_by_command: default != "allow" && self.rng.random_bool(0.5),
             });
         }
-        for index in 0..self.pick(&[3, 3, 3, 4]) {
+        for (index, key) in SERVICES
+            .into_iter()
+            .enumerate()
+            .take(self.pick(&[3, 3, 3, 4]))
+        {
             let node = self.rng.random_range(1..=NODES);
             self.stack.services.push(Service {
-                key: SERVICES[index],
+                key,
                 networks: BTreeSet::new(),
                 node: self.rng.random_bool(0.85).then_some(node),
                 has_vip: self.rng.random_bool(0.85),

@@ -42,12 +42,12 @@ impl<'a> Scene<'a> {
                 probes.on_shared_networks(task, peer);
                 probes.around_our_networks(task, peer)?;
             }
-            probes.to_the_outside(task)?;
-            probes.to_unpublished_addresses(task)?;
+            probes.towards_the_outside(task)?;
+            probes.towards_unpublished_addresses(task)?;
         }
         for service in &self.stack.services {
             for ports in &service.ports {
-                probes.to_published_ports(service, ports)?;
+                probes.towards_published_ports(service, ports)?;
             }
         }
         Ok(probes.list)
@@ -169,7 +169,7 @@ impl<'a> Probes<'a> {
         Ok(())
     }
 
-    fn to_the_outside(&mut self, task: &'a Task) -> Result<()> {
+    fn towards_the_outside(&mut self, task: &'a Task) -> Result<()> {
         let Scene {
             surroundings,
             oracles,
@@ -216,7 +216,7 @@ impl<'a> Probes<'a> {
     }
 
     /// From a task's node, and from that node's neighbour, to the task's own addresses.
-    fn to_unpublished_addresses(&mut self, task: &'a Task) -> Result<()> {
+    fn towards_unpublished_addresses(&mut self, task: &'a Task) -> Result<()> {
         let (scene, name) = (self.scene, task.machine.name.as_str());
         let (node, uplink, router) = (
             scene.node(task.node),
@@ -261,7 +261,7 @@ impl<'a> Probes<'a> {
         Ok(())
     }
 
-    fn to_published_ports(&mut self, service: &Service, ports: &Ports) -> Result<()> {
+    fn towards_published_ports(&mut self, service: &Service, ports: &Ports) -> Result<()> {
         let scene = self.scene;
         let (oracle, outside) = (&scene.oracles.checked, &scene.surroundings.outside);
         let server = scene.own_tasks().find(|task| task.key == service.key);
