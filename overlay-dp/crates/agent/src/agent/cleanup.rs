@@ -11,7 +11,6 @@ use futures_util::future::LocalBoxFuture;
 use overlay_api::{Detached, Instance};
 use overlay_bpf::{Bpf, detach_uplink_filters};
 use overlay_host::{LinkInfo, Netlink};
-use overlay_netfilter::nftables::Nftables;
 
 use crate::local::LocalState;
 use crate::local::{Store, open_netns};
@@ -73,7 +72,6 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
     let owner = instance.owner();
     if leftovers.with_firewall {
         undone.extend(egress::restore_host(instance, host).await);
-        undone.extend(remove_policy_table(instance));
     }
     match host.links_owned_by(&owner).await {
         Ok(links) => {
@@ -120,18 +118,6 @@ pub async fn remove(host: &Netlink, leftovers: &Leftovers<'_>) -> Vec<String> {
         }
     }
     undone
-}
-
-/// Removes the table in which releases up to 0.2.0 filter pods. No agent takes over from these, but
-/// `detach` must leave nothing on their hosts either.
-fn remove_policy_table(instance: &Instance) -> Option<String> {
-    let name = format!("overlay-dp-policies_{}", instance.name());
-    // A kernel without nftables has no tables.
-    let mut nftables = Nftables::open().ok()?;
-    nftables.has_table(&name).ok().filter(|exists| *exists)?;
-    let log = |error: &_| tracing::error!(%error, "can't remove nftables table {name}");
-    nftables.remove(&name).inspect_err(log).ok()?;
-    Some(format!("removed nftables table {name}"))
 }
 
 fn remove_dir(dir: &Path) -> bool {
