@@ -203,14 +203,7 @@ async fn clean_up(
 
 /// Programs attached with clsact filters stay attached when their pins are removed.
 fn detach_filters(instance: &Instance) {
-    let dir = instance.state_dir();
-    if !dir.exists() {
-        return;
-    }
-    let Ok(state) = LocalState::load(&dir) else {
-        return;
-    };
-    if state.uplink().is_some()
+    if stored_state(instance).is_some_and(|state| state.uplink().is_some())
         && let Err(error) = detach_uplink_filters(&BTreeSet::new())
     {
         tracing::error!("{error:#}");
@@ -219,12 +212,14 @@ fn detach_filters(instance: &Instance) {
 
 /// Removes containers' resolv.conf files and redirects, which nobody could find without the state.
 fn undo_dns_settings(instance: &Instance) {
-    let dir = instance.state_dir();
-    if !dir.exists() {
-        return;
-    }
-    if let Ok(state) = LocalState::load(&dir) {
+    if let Some(state) = stored_state(instance) {
         state.ports().for_each(ports::remove_resolv_conf);
         state.ports().for_each(dns::remove_redirect);
     }
+}
+
+/// The instance's stored state, unless it is missing or damaged.
+fn stored_state(instance: &Instance) -> Option<LocalState> {
+    let dir = instance.state_dir();
+    dir.exists().then(|| LocalState::load(&dir).ok())?
 }
