@@ -51,6 +51,7 @@ pub use gossip::agent_requests::PeerRequest;
 pub use handle::Cluster;
 pub use history::conflicts::Conflict;
 pub use history::report::RecoveryReport;
+pub use identity::pki::wall_clock;
 pub use identity::token::{Token, TokenError, redact};
 pub use managers::backups::AutomaticBackup;
 pub use managers::guard::RoleChange;

@@ -187,7 +187,7 @@ pub(super) async fn static_entry(ctx: &Ctx, ask: &FdbAdd) -> Result<Option<FdbRo
 pub(super) async fn token(ctx: &Ctx, ask: &TokenCreate) -> Result<Option<LimitedToken>> {
     let latest = ask
         .ttl_s
-        .map(|ttl| super::seen_by_others::seconds().saturating_add(ttl));
+        .map(|ttl| overlay_cluster::wall_clock().saturating_add(ttl));
     let mut tokens = ctx.cluster.limited_tokens().await?.into_iter();
     Ok(tokens.find(|it| {
         let expires_in_time = it.expiry.is_some() == latest.is_some() && it.expiry <= latest;

@@ -18,7 +18,7 @@ use super::all_hosts::Diagnosis;
 use super::ctx::Ctx;
 use super::trace::Receivers;
 use super::web::health;
-use super::{docker, far_hosts, recovery, seen_by_others, trace};
+use super::{docker, far_hosts, recovery, trace};
 
 /// How many hosts are asked at a time.
 pub(super) const CONCURRENCY: usize = 64;
@@ -156,7 +156,7 @@ async fn answer(ctx: &Ctx, from: HostId, question: &[u8]) -> Result<Vec<u8>> {
         Question::Health => response(health::of_this_host(ctx, from).await),
         Question::Sockets(sockets) => response(sockets.read_here(ctx).await),
         Question::Watch(watch) => response(watch.run_here(ctx).await),
-        Question::Clock => response(Ok(seen_by_others::seconds())),
+        Question::Clock => response(Ok(overlay_cluster::wall_clock())),
         Question::Docker(network) => response(docker::follow(ctx, &network).await),
     }
 }

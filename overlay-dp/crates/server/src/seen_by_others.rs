@@ -1,10 +1,11 @@
 //! Warns if this host's clock differs from the others', or if another host has the same name.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use overlay_agent::peer;
 use overlay_agent::self_test::sample_neighbours;
+use overlay_cluster::wall_clock;
 use overlay_core::model::{Host, is_same_name};
 use tokio::time::sleep;
 
@@ -59,7 +60,7 @@ async fn clock_offsets(ctx: &Ctx, others: &[Host]) -> Vec<i64> {
     let asked = others.iter().map(|host| async {
         let question = Question::Clock;
         let theirs = peer::request::<u64>(&ctx.cluster, host.id, &question, peer::TIMEOUT).await;
-        Some(seconds().cast_signed() - theirs.ok()?.cast_signed())
+        Some(wall_clock().cast_signed() - theirs.ok()?.cast_signed())
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
@@ -74,12 +75,6 @@ fn apart(differences: &[i64]) -> Option<String> {
         seconds @ 7200..172_800 => format!("{} hours {direction}", seconds / 3600),
         seconds => format!("{} days {direction}", seconds / 86_400),
     })
-}
-
-/// This host's clock, in seconds since 1970.
-pub(super) fn seconds() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]
