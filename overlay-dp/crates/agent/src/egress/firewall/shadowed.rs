@@ -5,10 +5,11 @@
 //! for a container. Its replies have the alias as their destination while the host routes them, so
 //! they follow the default route.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use overlay_core::model::SubnetAlias;
+use overlay_netfilter::firewall::Endpoint;
 use overlay_netfilter::nftables::Field::{
     Destination, InputName, OriginalSource, ReplyDestination, RouteName, Source,
 };
@@ -27,7 +28,8 @@ pub fn masquerade(table: &mut Table, rules: &Rules, family: Family) -> Rule {
         None,
         [of(family, Rule::new()).snat_first_byte(aliases(family).ip())],
     );
-    let (key, any) = ([Source(family), Destination(family)], everything(family));
+    let key = [Source(family), Destination(family)];
+    let any = Endpoint::any(family).addresses;
     let element = |subnet: IpNetwork| {
         let end = |ips: [IpAddr; 2]| Value::concat(ips.map(Value::from));
         let (first, last) = (
@@ -76,13 +78,5 @@ pub fn after_routing(family: Family) -> Rule {
 
 /// The range of all clients' aliases.
 pub fn aliases(family: Family) -> IpNetwork {
-    SubnetAlias::preferred(everything(family)).alias
-}
-
-fn everything(family: Family) -> IpNetwork {
-    let first: IpAddr = match family {
-        Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
-        Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    IpNetwork::new(first, 0).unwrap_or(first.into())
+    SubnetAlias::preferred(Endpoint::any(family).addresses).alias
 }
