@@ -11,21 +11,7 @@ use crate::{Error, Netlink, Result};
 /// An interface's counters. A super-packet counts as one packet. Whether the bytes include Ethernet
 /// headers depends on the driver: a veth counts them for received frames, and for sent frames
 /// unless its peer runs XDP.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LinkStats {
-    /// Bytes received.
-    pub rx_bytes: u64,
-    /// Frames received.
-    pub rx_packets: u64,
-    /// Received frames dropped for lack of room.
-    pub rx_dropped: u64,
-    /// Bytes sent.
-    pub tx_bytes: u64,
-    /// Frames sent.
-    pub tx_packets: u64,
-    /// Outgoing frames dropped before they were sent.
-    pub tx_dropped: u64,
-}
+pub type LinkStats = Stats64;
 
 impl Netlink {
     /// The counters of the peers of those veths that `wanted` accepts, by the index of the near end.
@@ -83,20 +69,7 @@ fn counters(message: &LinkMessage) -> Option<LinkStats> {
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
-            LinkAttribute::Stats64(stats) => Some(LinkStats::from(stats)),
+            LinkAttribute::Stats64(stats) => Some(*stats),
             _ => None,
         })
-}
-
-impl From<&Stats64> for LinkStats {
-    fn from(stats: &Stats64) -> LinkStats {
-        LinkStats {
-            rx_bytes: stats.rx_bytes,
-            rx_packets: stats.rx_packets,
-            rx_dropped: stats.rx_dropped,
-            tx_bytes: stats.tx_bytes,
-            tx_packets: stats.tx_packets,
-            tx_dropped: stats.tx_dropped,
-        }
-    }
 }
