@@ -25,9 +25,6 @@ pub struct AddArgs {
     /// Name, unique on the network [default: SERVICE.SLOT.RANDOM]
     #[arg(required_unless_present = "service")]
     name: Option<String>,
-    /// Network
-    #[arg(long)]
-    network: String,
     /// Network namespace: a name as in 'ip netns', or a path
     #[arg(
         long,
@@ -39,6 +36,23 @@ pub struct AddArgs {
     /// PID of a process in the network namespace
     #[arg(long)]
     pid: Option<u32>,
+    #[command(flatten)]
+    endpoint: EndpointArgs,
+    /// Write /etc/netns/NAME/resolv.conf, so that commands run by 'ip netns exec NAME' resolve
+    /// the network's names
+    #[arg(long, conflicts_with = "pid")]
+    resolv_conf: bool,
+    /// Whether it may exist already
+    #[command(flatten)]
+    pub repeat: Repeat,
+}
+
+/// The options that `container add` shares with `run`.
+#[derive(Debug, Args)]
+pub struct EndpointArgs {
+    /// Network
+    #[arg(long)]
+    network: String,
     /// IP address [default: the next free one]
     #[arg(long)]
     ip: Option<IpAddr>,
@@ -54,10 +68,6 @@ pub struct AddArgs {
     /// Service that the container is a task of
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// Write /etc/netns/NAME/resolv.conf, so that commands run by 'ip netns exec NAME' resolve
-    /// the network's names
-    #[arg(long, conflicts_with = "pid")]
-    resolv_conf: bool,
     /// Publish a port, or a range such as 5000-5099:5000-5099, on this host; repeatable
     #[arg(short, long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
     publish: Vec<Publish>,
@@ -68,9 +78,6 @@ pub struct AddArgs {
     /// outside the cluster's networks for which it is a router; repeatable
     #[arg(long = "allow-ip", value_name = "IP")]
     allow_ips: Vec<AllowedIp>,
-    /// Whether it may exist already
-    #[command(flatten)]
-    pub repeat: Repeat,
 }
 
 impl AddArgs {
@@ -81,9 +88,19 @@ impl AddArgs {
             (None, Some(pid)) => NetnsSpec::Pid(pid),
             (None, None) => unreachable!("the command line asks for one of them"),
         };
-        let (allow_ips, allow_prefixes) = AllowedIp::split(&self.allow_ips);
         Ok(ContainerAdd {
-            name: self.name,
+            resolv_conf: self.resolv_conf,
+            ..self.endpoint.request(self.name, netns)
+        })
+    }
+}
+
+impl EndpointArgs {
+    /// The request to attach a namespace with these options.
+    pub fn request(self, name: Option<String>, netns: NetnsSpec) -> ContainerAdd {
+        let (allow_ips, allow_prefixes) = AllowedIp::split(&self.allow_ips);
+        ContainerAdd {
+            name,
             network: self.network,
             netns,
             ip: self.ip,
@@ -91,7 +108,7 @@ impl AddArgs {
             ifname: self.ifname,
             aliases: self.aliases,
             service: self.service,
-            resolv_conf: self.resolv_conf,
+            resolv_conf: false,
             attachment: None,
             publish: self.publish,
             limit: self.limit.limit(),
@@ -101,6 +118,6 @@ impl AddArgs {
             pod: None,
             config_differences: Vec::new(),
             runtime_binds_ports: false,
-        })
+        }
     }
 }

@@ -4,24 +4,20 @@ mod namespaces;
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, IsTerminal as _};
-use std::net::IpAddr;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitCode, ExitStatus};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use hyper::Method;
-use overlay_api::client::call;
-use overlay_api::{
-    ContainerAdd, ContainerInfo, ContainerRemove, Instance, NetnsSpec, Publish, resolv_conf,
-};
-use overlay_core::model::{AllowedIp, MacAddr};
+use overlay_api::client::{call, post};
+use overlay_api::{ContainerInfo, ContainerRemove, Instance, NetnsSpec, resolv_conf};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::limit::LimitArgs;
+use super::add::EndpointArgs;
 use crate::plugins::network;
 use namespaces::{Namespaces, Process};
 
@@ -54,36 +50,11 @@ Examples:
   overlay-dp run --network uber-net --service web --ip 10.0.0.80 -- ./server"
 )]
 pub struct RunArgs {
-    /// Network
-    #[arg(long)]
-    network: String,
     /// Name, unique on the network [default: SERVICE.SLOT.RANDOM]
     #[arg(long, required_unless_present = "service")]
     name: Option<String>,
-    /// IP address [default: the next free one]
-    #[arg(long)]
-    ip: Option<IpAddr>,
-    /// MAC address [default: two bytes, usually 02:42, followed by the IPv4 address]
-    #[arg(long, value_name = "MAC")]
-    mac_address: Option<MacAddr>,
-    /// Name of the interface inside the container
-    #[arg(long, default_value = "eth0", value_name = "NAME")]
-    ifname: String,
-    /// Additional DNS name; repeatable
-    #[arg(long = "alias", value_name = "NAME")]
-    aliases: Vec<String>,
-    /// Service that the container is a task of
-    #[arg(long, value_name = "NAME")]
-    service: Option<String>,
-    /// Publish a port, or a range such as 5000-5099:5000-5099, on this host; repeatable
-    #[arg(short, long, value_name = "[HOSTIP:]HOSTPORT:PORT[/udp]")]
-    publish: Vec<Publish>,
     #[command(flatten)]
-    limit: LimitArgs,
-    /// Floating address that it may take over from other containers with this option, or a prefix
-    /// outside the cluster's networks for which it is a router; repeatable
-    #[arg(long = "allow-ip", value_name = "IP")]
-    allow_ips: Vec<AllowedIp>,
+    endpoint: EndpointArgs,
     /// Command and arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -94,29 +65,9 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
     // From now on none ends this process before the container is gone.
     let mut signals = listen()?;
     let inside = Namespaces::make()?;
-    let (allow_ips, allow_prefixes) = AllowedIp::split(&args.allow_ips);
-    let request = ContainerAdd {
-        name: args.name,
-        network: args.network,
-        netns: NetnsSpec::Path(inside.netns()),
-        aliases: args.aliases,
-        service: args.service,
-        resolv_conf: false,
-        ip: args.ip,
-        mac: args.mac_address,
-        ifname: args.ifname,
-        attachment: None,
-        publish: args.publish,
-        limit: args.limit.limit(),
-        ingress_limit: args.limit.ingress_limit(),
-        allow_ips,
-        allow_prefixes,
-        pod: None,
-        config_differences: Vec::new(),
-        runtime_binds_ports: false,
-    };
-    let added: ContainerInfo =
-        call(instance, Method::POST, "/v1/containers", Some(&request)).await?;
+    let netns = NetnsSpec::Path(inside.netns());
+    let request = args.endpoint.request(args.name, netns);
+    let added: ContainerInfo = post(instance, "/v1/containers", &request).await?;
     if let Some(warning) = &added.warning {
         eprintln!("warning: {warning}");
     }
