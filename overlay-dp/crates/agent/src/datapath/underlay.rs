@@ -27,12 +27,9 @@ impl Datapath {
 
     /// Makes the programs look for VTEPs that IPsec covers. Until there is a device, those are cut off.
     pub fn expect_ipsec(&mut self) {
-        let at_least_none = |device| {
-            if device == 0 {
-                Underlay::NO_DEVICE
-            } else {
-                device
-            }
+        let at_least_none = |device| match device {
+            0 => Underlay::NO_DEVICE,
+            ifindex => ifindex,
         };
         if let Err(error) = self.bpf.change_ipsec_device(at_least_none) {
             tracing::error!("can't make tunnels obey the host's IPsec: {error:#}");

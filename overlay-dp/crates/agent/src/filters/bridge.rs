@@ -32,20 +32,6 @@ pub struct BridgeFilter {
     pub netns: Option<NetnsSpec>,
 }
 
-impl BridgeFilter {
-    /// Whether it drops any packet in a direction.
-    pub fn enforces(&self, direction: Direction) -> bool {
-        self.filter.enforces(direction)
-    }
-
-    /// Whether it drops any packet.
-    pub fn is_enforced(&self) -> bool {
-        Direction::ALL
-            .into_iter()
-            .any(|direction| self.enforces(direction))
-    }
-}
-
 /// Adds the filters.
 pub fn add_to(table: &mut Table, filters: &BridgeFilters) {
     for direction in Direction::ALL {

@@ -116,7 +116,7 @@ impl NextHops {
             self.rest = Some(now + std::mem::take(&mut self.spent) * REST);
         }
         if let Some(pause) = again {
-            self.due_in(pause);
+            self.look_in(pause);
         }
         routes
     }
@@ -190,21 +190,17 @@ impl NextHops {
             any = true;
         }
         if any {
-            self.due_in(GATHER);
+            self.look_in(GATHER);
         }
     }
 
     /// Makes [`NextHops::wait`] return soon, even if nothing is marked.
     pub fn look_soon(&mut self) {
-        self.due_in(GATHER);
+        self.look_in(GATHER);
     }
 
     /// Makes [`NextHops::wait`] return after a pause.
     pub fn look_in(&mut self, pause: Duration) {
-        self.due_in(pause);
-    }
-
-    fn due_in(&mut self, pause: Duration) {
         let at = Instant::now() + pause;
         let at = self.rest.map_or(at, |rest| at.max(rest));
         self.due = Some(self.due.map_or(at, |due| due.min(at)));

@@ -84,12 +84,18 @@ impl BridgePorts {
 
     fn find_ports(&mut self, host: &Netlink) -> Result<()> {
         let (mut ports, mut older) = (BTreeMap::new(), BTreeMap::new());
-        for (key, filter) in &self.filters {
-            match &filter.bridge.ips {
-                BridgeIps::Known(ips) if !ips.is_empty() && filter.is_enforced() => {
+        for (key, bridged) in &self.filters {
+            let BridgeFilter {
+                bridge,
+                filter,
+                netns,
+            } = bridged;
+            let is_enforced = Direction::ALL.into_iter().any(|way| filter.enforces(way));
+            match &bridge.ips {
+                BridgeIps::Known(ips) if !ips.is_empty() && is_enforced => {
                     let known = self.ports.get(key).cloned();
                     let port = match known.filter(|name| if_nametoindex(name.as_str()).is_ok()) {
-                        None => find_port(host, filter.netns.as_ref(), &filter.bridge.ifname)?,
+                        None => find_port(host, netns.as_ref(), &bridge.ifname)?,
                         known => known,
                     };
                     ports.extend(port.map(|name| (*key, name)));
@@ -115,7 +121,7 @@ impl BridgePorts {
                 .ports
                 .iter()
                 .map(|(key, port)| (&self.filters[key], port));
-            all.filter(move |(filter, _)| filter.enforces(direction))
+            all.filter(move |(bridged, _)| bridged.filter.enforces(direction))
         };
         let mut rules = vec![of_type(ARP).accept()];
         for family in Family::ALL {
