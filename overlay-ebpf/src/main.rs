@@ -618,28 +618,6 @@ fn send<P: Aside>(
     call: Call,
 ) -> Result<i32, DropReason> {
     call.tell_apart();
-    // After encapsulation, the kernel's device could no longer segment the frame.
-    if ipsec::device() != 0
-        && let Verdict::Encap {
-            dst,
-            meta,
-            vni,
-            seal: false,
-            ..
-        }
-        | Verdict::Return {
-            dst,
-            meta,
-            vni,
-            seal: false,
-            ..
-        } = *verdict
-    {
-        let action = packet.send_by_stack(dst, vni, meta.tos);
-        if action != UNTOUCHED {
-            return Ok(action);
-        }
-    }
     let (vtep, dst, meta, vni): (&VtepEntry, &Ip16, Meta, u32) = match *verdict {
         Verdict::Encap {
             vtep,
@@ -657,6 +635,14 @@ fn send<P: Aside>(
         } => (vtep, dst, meta, vni),
         _ => return Err(internal_error!()),
     };
+    // After encapsulation, the kernel's device could no longer segment the frame.
+    if ipsec::device() != 0
+        && let Verdict::Encap { seal: false, .. } | Verdict::Return { seal: false, .. } = verdict
+        && let action = packet.send_by_stack(dst, vni, meta.tos)
+        && action != UNTOUCHED
+    {
+        return Ok(action);
+    }
 
     let config = Maps.config().ok_or(DropReason::UnknownPort)?;
     let encapsulated = match Family::of(&vtep.src_ip) {
