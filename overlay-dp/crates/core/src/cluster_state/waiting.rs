@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
-use crate::model::{Network, Vni, covers, is_same_name};
+use crate::model::{Network, SubnetAlias, Vni, covers, is_same_name};
 use crate::policy::{DefaultAction, Policy, PolicyRule, Selector};
 
 /// The default and the policies that a network had when it was removed.
@@ -30,7 +30,8 @@ impl WaitingPolicies {
     }
 
     /// The policies for the next network. An address within the former subnet keeps its offset in the new one.
-    /// Otherwise it would stop matching containers, and start matching clients from outside.
+    /// Otherwise it would stop matching containers, and start matching clients from outside. For the opposite reason, an
+    /// outside address becomes its alias while the network's subnet has it.
     pub fn for_network(&self, network: &Network) -> impl Iterator<Item = Policy> {
         self.policies.iter().map(|(name, rule)| {
             let mut rule = rule.clone();
@@ -47,11 +48,25 @@ impl WaitingPolicies {
         })
     }
 
-    /// Returns `None` if `range` is not within a former subnet, or if the new one has no room for it.
+    /// Returns `None` if the new subnet has no room for `range`.
     fn moved(&self, range: IpNetwork, network: &Network) -> Option<IpNetwork> {
-        let old = self.subnets.iter().find(|old| covers(**old, range))?;
         let mut subnets = network.subnets().map(|family| family.subnet);
-        let new = subnets.find(|new| new.is_ipv4() == old.is_ipv4())?;
+        let new = subnets.find(|new| new.is_ipv4() == range.is_ipv4());
+        let Some(old) = self.subnets.iter().find(|old| covers(**old, range)) else {
+            let aliases = self.subnets.iter().map(|old| SubnetAlias::preferred(*old));
+            let former = Vec::from_iter(aliases.filter(|old| covers(old.alias, range)));
+            let real =
+                IpNetwork::new(SubnetAlias::resolve(&former, range.ip()), range.prefix()).ok()?;
+            let alias = new
+                .filter(|new| covers(*new, real))
+                .map(SubnetAlias::preferred);
+            return IpNetwork::new(
+                SubnetAlias::apply(alias.as_slice(), real.ip()),
+                real.prefix(),
+            )
+            .ok();
+        };
+        let new = new?;
         if range.prefix() == old.prefix() {
             return Some(new);
         }
