@@ -229,8 +229,7 @@ impl Inputs<'_> {
                 let applies = if other.direction == PolicyDirection::Ingress {
                     may_carry_ports
                 } else {
-                    // With the bridge, only crafted packets leave this way.
-                    other.resolver = port.bridge.is_none().then(|| sibling.ifindex());
+                    other.resolver = Some(sibling.ifindex());
                     !policies.for_outside.iter().any(|own| own.is_like(&other))
                 };
                 other_networks.extend(applies.then_some(other));

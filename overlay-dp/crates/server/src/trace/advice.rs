@@ -157,7 +157,9 @@ pub fn about(reason: &str) -> &'static str {
             "a container sends malformed IGMP or MLD, sends queries, or joins more than 128 \
              groups: look at it with 'overlay-dp capture'"
         }
-        "policy" => "add a policy or a policy label that allows it: see 'overlay-dp policy ls'",
+        "policy" => {
+            "allow it by a policy or label, and remove any that deny it: see 'overlay-dp policy ls'"
+        }
         "rate-limit" => {
             "the container exceeds its --rate or --ingress-rate: see 'overlay-dp container ls --json'"
         }

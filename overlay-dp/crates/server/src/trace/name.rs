@@ -384,7 +384,7 @@ impl Query<'_> {
         {
             (
                 format!("no egress policy of {sender} allows the name {name}"),
-                "add one with '--egress --to dns:NAME'",
+                "add one with '--egress --to dns:NAME', for each of its networks",
             )
         } else if is_outside
             && ports

@@ -1,8 +1,10 @@
 //! Works out which networks' policies a service's traffic with the outside passes.
 
+use std::collections::BTreeSet;
+
 use overlay_core::model::{INGRESS_LABEL, covers};
 use overlay_core::policy::PolicyDirection::{self, Egress, Ingress};
-use overlay_core::policy::{PolicyProtocol, Selector};
+use overlay_core::policy::{PolicyAction, PolicyProtocol, Selector};
 use overlay_core::rules::Traffic;
 
 use super::file::Stack;
@@ -123,6 +125,18 @@ pub fn outside_warnings(
         )
     }));
     if direction == Egress {
+        let allows = enforced.filter(|policy| policy.rule.action == PolicyAction::Allow);
+        for peer in BTreeSet::from_iter(allows.map(|policy| policy.rule.peer())) {
+            if matches!(peer, Selector::Outside | Selector::Dns(_))
+                && has_route(stack, member, peer)
+                && with_outside(stack, member, Egress, peer).is_empty()
+            {
+                all.push(format!(
+                    "a label allows {peer}, but its other policies don't, unless by an address: \
+                     each of its networks must allow the outside, so omit --network"
+                ));
+            }
+        }
         for server in &service.dns_servers {
             let peer = Selector::Addresses((*server).into());
             let allowed = with_outside(stack, member, Egress, &peer);

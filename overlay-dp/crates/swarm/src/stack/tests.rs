@@ -240,6 +240,23 @@ fn a_range_applies_to_the_containers_in_it() {
 }
 
 #[test]
+fn a_name_that_another_network_closes_gets_a_warning() {
+    for (option, is_closed) in [("--network a", true), ("", false)] {
+        let report = checked(
+            format!(
+                "services: {{job: {{networks: [a, b], labels: ['overlay-dp.policy.a=--egress --to \
+                 dns:pay.example.com {option}', 'overlay-dp.policy.b=--egress --to service:job \
+                 --network b']}}}}\nnetworks: {{a: {{driver: 'overlay-dp:swarm'}}, b: {{driver: \
+                 'overlay-dp:swarm'}}}}"
+            )
+            .as_bytes(),
+        );
+        let has_warning = report.contains("a label allows dns:pay.example.com, but");
+        assert_eq!(has_warning, is_closed, "{report}");
+    }
+}
+
+#[test]
 fn an_internal_network_only_leads_to_its_own_addresses() {
     for (range, subnet, traffic) in [
         ("192.0.2.0/24", "", "nothing"),

@@ -20,6 +20,7 @@ use overlay_core::policy::{
     Connection, DNS_PORT, DomainPattern, PolicyDirection, PolicyProtocol, PortRange, Selector,
     identity,
 };
+use rangemap::RangeInclusiveSet;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -429,7 +430,9 @@ fn published_range(container: &Port, protocol: u8, port: u16) -> Option<PortRang
         PROTO_UDP => PortProtocol::Udp,
         _ => return None,
     };
-    let mut ranges = container.published.iter();
-    let (_, range) = ranges.find(|(of, range)| *of == protocol && range.contains(port))?;
-    Some(*range)
+    // Docker passes a container's range to its driver as single ports.
+    let ranges = container.published.iter().filter(|(of, _)| *of == protocol);
+    let joined = RangeInclusiveSet::from_iter(ranges.map(|(_, range)| range.first..=range.last));
+    let (first, last) = joined.get(&port)?.clone().into_inner();
+    Some(PortRange { first, last })
 }
