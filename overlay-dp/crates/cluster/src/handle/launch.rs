@@ -16,7 +16,6 @@ use crate::error::Error;
 use crate::history::report::Outcome;
 use crate::managers::audit;
 use crate::managers::raft_transport::RaftTransport;
-use crate::members::releases::file::ReleaseFile;
 use crate::peer_addresses::SavedPeers;
 use crate::state::{self, Store, Stored};
 use crate::transport;
@@ -61,7 +60,6 @@ pub(super) async fn launch(
     };
     let previous = stored.incarnation;
     stored.incarnation = wall_clock().max(previous + 1);
-    ReleaseFile::remove_if_stale(&config.state_dir, &stored);
     let store = Store::create(&config.state_dir, &stored)?;
     state::keep_new_raft(&config.state_dir)?;
     let resumes = matches!(origin, Origin::Disk);

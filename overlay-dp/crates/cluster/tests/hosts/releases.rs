@@ -50,19 +50,6 @@ async fn a_host_that_was_last_heard_with_an_older_release_still_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_was_rolled_back_discards_its_records() {
-    let (manager, _) = with_stopped_worker(135).await;
-    let manager = restart_with_edit(manager, "state.json", |state| {
-        state["release"] = json!("0.4.0")
-    });
-    assert_blocked_by(
-        &manager.await,
-        "host2 (not heard of: start it, or use 'host rm')",
-    )
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_is_ignored() {
     let (manager, _) = with_stopped_worker(136).await;
     let manager = restart_with_edit(manager, "releases.json", |records| *records = json!(7));

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::HostRelease;
 use crate::members::Members;
-use crate::state::{self, Stored, file};
+use crate::state::{self, file};
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,14 +27,6 @@ pub struct ReleaseFile {
 }
 
 impl ReleaseFile {
-    /// Removes the file unless the previous agent has kept it up to date. Releases up to 0.4.0 don't,
-    /// so it would miss the hosts that were rolled back together with this one.
-    pub fn remove_if_stale(dir: &Path, stored: &Stored) {
-        if matches!(stored.release.as_deref(), None | Some("0.4.0")) {
-            let _ = fs::remove_file(state::releases_path(dir));
-        }
-    }
-
     /// Gives the stored records to `members`. A damaged file is ignored, because hosts greet again.
     pub fn open(dir: &Path, members: &Arc<Members>) -> Arc<ReleaseFile> {
         let bytes = fs::read(state::releases_path(dir)).unwrap_or_default();
