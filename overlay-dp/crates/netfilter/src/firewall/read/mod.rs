@@ -21,7 +21,7 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::{ChainMessage, NfTablesMessage};
 
 use super::rule::{ChainName, legacy_program};
-use crate::nftables::{self, Family, Hook, Nftables};
+use crate::nftables::{Family, Hook, Nftables};
 use crate::socket::Socket;
 use attributes::Attributes;
 use ipset::Ipset;
@@ -117,24 +117,6 @@ impl Firewall {
                 }
             }
         }
-        Ok(firewall)
-    }
-
-    /// A firewall whose forward hook has only one chain of this table, which need not be loaded.
-    ///
-    /// # Errors
-    /// Fails if a set of the table is invalid.
-    pub fn of_chain(table: &nftables::Table, chain: &str) -> io::Result<Firewall> {
-        let name = ChainName {
-            family: "inet",
-            table: String::new(),
-            chain: chain.to_owned(),
-        };
-        let mut firewall = Firewall::default();
-        firewall.add(
-            Table::unloaded(table)?,
-            vec![Base::new(name, Hook::Forward)],
-        );
         Ok(firewall)
     }
 

@@ -1,19 +1,20 @@
 //! One table of nftables or iptables. Only the chains and sets that packets reach are read.
 
+mod testing;
+
 use std::collections::HashMap;
 use std::io;
 use std::rc::Rc;
 
-use netlink_packet_core::Emitable;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 
 use super::attributes::Attributes;
 use super::expressions;
 use super::listing::{self, Listing};
-use super::sets::{self, Set, SetBuilder};
+use super::sets::{self, Set};
 use crate::firewall::rule::{Rule, Statement, Verdict};
-use crate::nftables::{self, table::rules_of};
+use crate::nftables::table::rules_of;
 use crate::socket::Socket;
 
 /// Runs a program with arguments, and returns its output. Fails if the program is missing or fails.
@@ -60,46 +61,6 @@ impl Table {
             listing: Some(listing),
             ..Table::default()
         }
-    }
-
-    /// Reads a table from the messages that would load it.
-    pub fn unloaded(table: &nftables::Table) -> io::Result<Table> {
-        let mut chains = HashMap::<_, Vec<_>>::new();
-        let mut sets = HashMap::<_, SetBuilder>::new();
-        for (_, command) in table.commands(&nftables::Table::default(), "") {
-            let mut bytes = vec![0; command.buffer_len()];
-            command.emit(&mut bytes);
-            let message = Attributes(&bytes);
-            // NFTA_RULE_CHAIN, NFTA_SET_NAME or NFTA_SET_ELEM_LIST_SET
-            let name = message.text(2).unwrap_or_default();
-            match command {
-                NfTablesMessage::NewRule(_) => {
-                    append(chains.entry(name.clone()).or_default(), &name, message)
-                }
-                NfTablesMessage::NewSet(_) => sets.entry(name).or_default().describe(message)?,
-                NfTablesMessage::NewSetElement(_) => sets.entry(name).or_default().add(message)?,
-                _ => {}
-            }
-        }
-        let rules = |name: &String| {
-            (
-                name.clone(),
-                chains
-                    .remove(name)
-                    .into_iter()
-                    .flatten()
-                    .map(Rc::new)
-                    .collect(),
-            )
-        };
-        Ok(Table {
-            chains: table.chains.keys().map(rules).collect(),
-            sets: sets
-                .into_iter()
-                .map(|(name, set)| (name, set.finish().into()))
-                .collect(),
-            ..Table::default()
-        })
     }
 
     /// The rules of a chain. A chain that the kernel lacks has none.
