@@ -242,14 +242,15 @@ fn answers_are_the_kernels() {
     }
 }
 
-/// Answers to requests from the data port show that frames from this uplink get into a veth.
+/// Answers to requests from the data port show that frames from this uplink get into a veth. Under IPsec, those to
+/// checksum probes come there too.
 #[test]
 fn answers_to_the_data_port_are_the_agents() {
-    for family in FAMILIES {
+    for (family, kind) in FAMILIES.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
         let mut object = Object::load(&tables_over(family));
         let mut frame = request(family, 1200);
         let at = message(family);
-        frame[at..at + 4].copy_from_slice(&[0, 0, 0, 1]);
+        frame[at..at + 4].copy_from_slice(&[0, 0, 0, kind]);
         for hook in UPLINK {
             let outcome = object.run(hook, &frame);
             assert_eq!(outcome.action, Action::Redirect, "{hook:?}");
@@ -283,7 +284,7 @@ fn all_else_on_vni_0_is_dropped() {
         };
         let udp_len = at - 12;
         // Requests and answers alike: hosts outside of the cluster learn nothing.
-        for words in [[0, 1, 0, 0], [0, 0, 0, 1]] {
+        for words in [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 0, 2]] {
             let mut frame = edit(source, &[9, 9, 9, 9]);
             frame[at..at + 4].copy_from_slice(&words);
             drop(DropReason::UnknownProbe, &frame);
@@ -305,7 +306,6 @@ fn all_else_on_vni_0_is_dropped() {
             edit(at, &[0, 1, 0, 1]),
             edit(at, &[0, 2, 0, 0]),
             edit(at, &[0, 3, 0, 0]),
-            edit(at, &[0, 0, 0, 2]),
             edit(at, &[0, 0, 0, 3]),
             edit(at, &[1, 0, 0, 0]),
             edit(at + 4, b"OVLF"),

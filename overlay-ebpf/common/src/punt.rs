@@ -270,7 +270,7 @@ mod tests {
     fn other_frames_are_no_markers() {
         assert_eq!(decode(&[0xff; 14]), None);
         let mut bytes = encode(Kind::ToPort, None, 1, 0x0800);
-        bytes[4] = 12;
+        bytes[4] = Kind::ALL.len() as u8 + 1;
         assert_eq!(decode(&bytes), None);
     }
 }
