@@ -212,6 +212,8 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
         wait_for_stack(host, true)?;
     }
     for (from, to) in [(c1, c2), (c2, c1)] {
+        // Without IPsec, XDP on a veth spoils offloaded checksums until the sender's probe has noticed it.
+        let without_ipsec = checksum_errors(&to.ns)?;
         from.wait_reaches(to, HANG)?;
         check_broadcast(from, to)?;
         datagrams_at_once(from, to)?;
@@ -226,7 +228,10 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
         let tcp = iperf3(&from.ns, &to.ns, *last, Load::Tcp, 1)?;
         ensure!(tcp.gbit > least(0.01), "{tcp:?}");
         let errors = checksum_errors(&to.ns)?;
-        ensure!(errors.is_empty(), "{errors:?}");
+        ensure!(
+            errors == without_ipsec,
+            "{without_ipsec:?}, then {errors:?}"
+        );
     }
     probes_are_answered(lab)
 }
