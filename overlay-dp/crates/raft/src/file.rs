@@ -11,6 +11,8 @@
 mod backend;
 mod open;
 mod repair;
+#[cfg(test)]
+mod testing;
 mod values;
 
 use std::ops::Range;

@@ -115,16 +115,6 @@ impl RaftFile {
     }
 }
 
-#[cfg(test)]
-impl RaftFile {
-    /// What release 0.1.0 did before it had the snapshot.
-    pub fn purge_early(&self, last: &LogId) -> Result<(), FileError> {
-        self.write(Durability::Immediate, |meta, log| {
-            remove_until(meta, log, last)
-        })
-    }
-}
-
 fn damaged() -> FileError {
     FileError::Damaged(SNAPSHOT.to_owned())
 }
