@@ -6,7 +6,7 @@
 //!                                                              └─ host2: a worker
 //! ```
 //!
-//! All rounds share one swarm, and the stacks of a round share its steps, such as the death of an agent.
+//! Five rounds share one swarm, and the stacks of a round share its steps, such as the death of an agent.
 //!
 //! | module | job |
 //! |---|---|
@@ -41,12 +41,20 @@ use crate::BIN;
 const FIRST_SEED: u64 = 0;
 const SEEDS: u64 = 5;
 const STACKS_PER_ROUND: u64 = 10;
+/// Swarm leaks addresses of its ingress network when services change, with any driver. Then new tasks never start.
+const STACKS_PER_SWARM: u64 = 50;
 const NODES: usize = 2;
 
 #[test]
 fn packets_arrive_where_stack_check_says() {
     let first = setting("OVERLAY_DP_FIRST_SEED").unwrap_or(FIRST_SEED);
     let end = first + setting("OVERLAY_DP_SEEDS").unwrap_or(SEEDS);
+    for first in (first..end).step_by(STACKS_PER_SWARM as usize) {
+        check_on_one_swarm(first, end.min(first + STACKS_PER_SWARM));
+    }
+}
+
+fn check_on_one_swarm(first: u64, end: u64) {
     with_hosts(BIN, NODES, None, |bed| {
         let _resolver = NameServer::start(bed.lab.router(), RESOLVER)?;
         swarm::start(bed)?;
