@@ -10,7 +10,7 @@
 use std::net::{IpAddr, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Cluster, Container, LabSpec, test, wait_until};
+use overlay_lab::{Cluster, Container, LabSpec, ping, test, wait_until};
 
 use super::{SILENCE, SOON};
 use crate::BIN;
@@ -85,6 +85,13 @@ fn a_reused_address_inherits_nothing_where_the_agent_is_down() {
         old[0].detach(manager)?;
         let new = replace(&old[0], 1)?;
         friend.wait_reaches(&new, SOON)?;
+        // So does a container that no agent has told, without losing a packet.
+        let (ip, mac) = (new.ip, &old[0].mac);
+        friend.ns.run(&format!(
+            "ip neigh replace {ip} lladdr {mac} dev eth0 nud reachable"
+        ))?;
+        ensure!(ping(&friend.ns, ip, 1, 56, false)?.lost() == 0);
+        ensure!(friend.ns.run("ip neigh")?.contains(&new.mac.to_string()));
 
         // This agent doesn't know that the address has been used.
         old[1].detach(manager)?;

@@ -5,11 +5,13 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 
 use overlay_common::layout::NeighbourKey;
-use overlay_common::wire::Ip16;
+use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Ip16, map_v4};
 
 use super::Output;
 use super::discovery::Message;
 use super::emit::Sink;
+use super::limit::Limiter;
+use super::port::FromPort;
 
 /// Limit for the frames per tick, so that they don't fill the punt link's queue.
 const BATCH: usize = 64;
@@ -67,4 +69,28 @@ impl Announcer {
         let current = self.current.take();
         current.or_else(|| Some((self.pending.pop_first()?, 0)))
     }
+}
+
+/// If a frame goes to an earlier MAC of its address, tells the sender, and returns the frame with the present MAC. A
+/// restarted agent doesn't know the MACs of addresses that were freed before, so it can't announce their reuse.
+pub(super) fn correct(
+    from: &FromPort<'_>,
+    limiter: &mut Limiter,
+    now: Duration,
+    sink: &mut Sink<'_, impl Output>,
+) -> Option<Vec<u8>> {
+    let ip = match from.ethertype {
+        ETH_P_IP => map_v4(*from.inner.get(ETH_LEN + 16..)?.first_chunk()?),
+        ETH_P_IPV6 => *from.inner.get(ETH_LEN + 24..)?.first_chunk()?,
+        _ => return None,
+    };
+    let vni = from.port.vni;
+    let mac = from.tables.neighbour_entry(vni, ip)?.mac;
+    // All MACs that we derive from an address end alike.
+    let is_earlier = mac != from.dst && mac[2..] == from.dst[2..];
+    if is_earlier && limiter.essential(from.ifindex, now) {
+        let message = Message::announcement(ip, mac, false);
+        sink.send_to_port(from.ifindex, vni, &message, None);
+    }
+    is_earlier.then(|| [&mac, &from.inner[mac.len()..]].concat())
 }

@@ -16,7 +16,7 @@ use super::limit::Limiter;
 use super::message::Link;
 use super::snoop::Snooper;
 use super::view::{Bytes, View};
-use super::{Output, gateway, neighbour, test_frame, too_big};
+use super::{Output, announce, gateway, neighbour, test_frame, too_big};
 use crate::model::Network;
 use crate::tables::{MapUpdate, Tables};
 
@@ -145,7 +145,20 @@ impl<'a> FromPort<'a> {
                     Some(_) => self.flood_own_address(limiter, holders, now, sink),
                     None => self.flood_essential(limiter, holders, now, sink),
                 },
-                Reason::UnknownDestination => gateway::answer(self, limiter, now, sink),
+                Reason::UnknownDestination => match announce::correct(self, limiter, now, sink) {
+                    Some(inner) => {
+                        let view = View::new(self.tables, vni, &inner);
+                        let dst = *inner.first_chunk().ok_or(DropReason::Truncated)?;
+                        FromPort {
+                            view,
+                            inner: &inner,
+                            dst,
+                            ..*self
+                        }
+                        .decide(limiter, snooper, holders, now, sink)
+                    }
+                    None => gateway::answer(self, limiter, now, sink),
+                },
                 Reason::TooBig => too_big::answer(self, limiter, now, sink),
                 Reason::Unresolved => Err(DropReason::Unresolved),
                 Reason::UnknownSource | Reason::CantEncap | Reason::NoBackend | Reason::Echo => {

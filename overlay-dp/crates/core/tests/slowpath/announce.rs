@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use etherparse::{ArpOperation, Icmpv6Type};
+use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
+use overlay_common::punt::Reason;
 use overlay_common::wire::map_v4;
 use overlay_core::model::Endpoint;
 
@@ -105,6 +107,20 @@ fn a_mac_that_was_learnt_elsewhere_is_corrected() {
     rig.tables.neighbour_seen(address, mac(3));
     rig.tables.endpoint_up(A.into(), &endpoint(1, 50)).unwrap();
     sent(&mut rig).flooded(&PORTS, &announcement(50, 50));
+}
+
+#[test]
+fn a_frame_to_an_earlier_mac_arrives_and_its_sender_is_told() {
+    let mut rig = Rig::new();
+    let earlier = [0x82, 7, 10, 0, 0, 12];
+    let out = rig.port(Reason::UnknownDestination, &udp4(11, earlier, v4(12), 10));
+    let sent = Vec::from_iter(out.sent.into_iter().map(|sent| (sent.to, sent.inner)));
+    let expected = [announcement(12, 12), udp4(11, mac(12), v4(12), 10)];
+    assert_eq!(sent, Vec::from_iter(PORTS.into_iter().zip(expected)));
+
+    let to_another = udp4(11, mac(99), v4(12), 10);
+    rig.port(Reason::UnknownDestination, &to_another)
+        .dropped(DropReason::UnknownDestination);
 }
 
 #[test]
