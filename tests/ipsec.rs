@@ -216,7 +216,6 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
         let without_ipsec = checksum_errors(&to.ns)?;
         from.wait_reaches(to, HANG)?;
         check_broadcast(from, to)?;
-        datagrams_at_once(from, to)?;
         for ip in &to.ips {
             // The containers' MTU has no room for ESP, so the sender has to learn the path's.
             wait_until("large packets pass", HANG, || {
@@ -233,6 +232,8 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
             "{without_ipsec:?}, then {errors:?}"
         );
     }
+    // With XDP, a container has no checksum offload, and Linux 6.1 then refuses such a call.
+    datagrams_at_once(c1, c2)?;
     probes_are_answered(lab)
 }
 
