@@ -64,7 +64,7 @@ impl OtherNetwork {
     }
 
     /// Its rules for what passes through a network with the subnets `carrier`. Clients within either network's
-    /// subnets have [aliases](SubnetAlias::of_clients).
+    /// subnets have [aliases](SubnetAlias).
     pub fn rules(
         &self,
         carrier: &[IpNetwork],
