@@ -212,3 +212,49 @@ impl NetlinkDeserializable for Message {
         Ok(Message(Policy::read(info, attributes)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An outbound policy from anywhere to 192.0.2.0/24, as the kernel describes it. It blocks or exempts.
+    fn policy(priority: u32, protects: bool, ifindex: u32) -> Option<Policy> {
+        let mut info = [0; INFO_LEN];
+        info[..4].copy_from_slice(&[192, 0, 2, 0]);
+        info[40..42].copy_from_slice(&(libc::AF_INET as u16).to_ne_bytes());
+        info[42] = 24;
+        info[48..52].copy_from_slice(&ifindex.to_ne_bytes());
+        info[152..156].copy_from_slice(&priority.to_ne_bytes());
+        (info[160], info[161]) = (XFRM_POLICY_OUT, u8::from(protects));
+        Policy::read(&info, &[])
+    }
+
+    fn covers(policies: &[Option<Policy>], remote: &str) -> bool {
+        let policies = Policies(policies.iter().flatten().cloned().collect());
+        policies.may_cover([198, 51, 100, 1].into(), remote.parse().unwrap())
+    }
+
+    #[test]
+    fn a_policy_only_covers_its_own_addresses() {
+        let all = [policy(10, true, 0)];
+        assert!(covers(&all, "192.0.2.7"));
+        assert!(!covers(&all, "203.0.113.7"));
+        assert!(!covers(&all, "2001:db8::1"));
+    }
+
+    #[test]
+    fn an_exemption_only_counts_if_it_comes_first() {
+        for (priority, is_covered) in [(5, false), (10, true), (20, true)] {
+            let both = [policy(priority, false, 0), policy(10, true, 0)];
+            assert_eq!(covers(&both, "192.0.2.7"), is_covered, "{priority}");
+        }
+    }
+
+    /// Tunnels may take any interface.
+    #[test]
+    fn a_policy_for_one_interface_protects_but_never_exempts() {
+        assert!(covers(&[policy(10, true, 3)], "192.0.2.7"));
+        let both = [policy(5, false, 3), policy(10, true, 0)];
+        assert!(covers(&both, "192.0.2.7"));
+    }
+}
