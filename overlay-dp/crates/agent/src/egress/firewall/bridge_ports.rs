@@ -11,7 +11,9 @@ use anyhow::{Context as _, Result};
 use nix::net::if_::{if_nameindex, if_nametoindex};
 use overlay_api::NetnsSpec;
 use overlay_common::policy::Direction;
-use overlay_common::wire::PROTO_ICMPV6;
+use overlay_common::wire::{
+    ETH_P_8021AD, ETH_P_8021Q, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, PROTO_ICMPV6,
+};
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Field::{
     self, EtherType, InputName, OutputName, Protocol, Source,
@@ -24,9 +26,8 @@ use crate::filters::bridge::{BridgeFilter, BridgeFilters};
 use crate::local::{BridgeIps, open_netns, unless_gone};
 use crate::nft::{add, label};
 
-const ARP: u16 = 0x0806;
 /// 802.1Q and 802.1ad. The IP hooks never see a frame with such a tag, but its receiver accepts it if the VLAN is 0.
-const VLAN_TAGS: [u16; 2] = [0x8100, 0x88a8];
+const VLAN_TAGS: [u16; 2] = [ETH_P_8021Q, ETH_P_8021AD];
 /// The keys of sets of ports. `nft` can't list a set of single names.
 const SENDER: [Field; 2] = [InputName, InputName];
 const RECEIVER: [Field; 2] = [OutputName, OutputName];
@@ -123,7 +124,7 @@ impl BridgePorts {
                 .map(|(key, port)| (&self.filters[key], port));
             all.filter(move |(bridged, _)| bridged.filter.enforces(direction))
         };
-        let mut rules = vec![of_type(ARP).accept()];
+        let mut rules = vec![of_type(ETH_P_ARP).accept()];
         for family in Family::ALL {
             let (name, key) = (
                 format!("own-{}", label(family)),
@@ -224,7 +225,7 @@ fn of_type(ether_type: u16) -> Rule {
 
 fn of_family(family: Family) -> Rule {
     of_type(match family {
-        Family::Ipv4 => 0x0800,
-        Family::Ipv6 => 0x86dd,
+        Family::Ipv4 => ETH_P_IP,
+        Family::Ipv6 => ETH_P_IPV6,
     })
 }
