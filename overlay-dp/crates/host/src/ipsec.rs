@@ -37,12 +37,16 @@ impl Policies {
     /// # Errors
     /// Returns an error if the kernel refuses to list them.
     pub fn read(port: u16) -> Result<Policies> {
-        let mut all = match policies() {
+        let all = match policies() {
             Err(error) if has_no_ipsec(&error) => Vec::new(),
             policies => policies.map_err(|e| Error::kernel("list the IPsec policies", e))?,
         };
+        Ok(Policies::for_port(all, port))
+    }
+
+    fn for_port(mut all: Vec<Policy>, port: u16) -> Policies {
         all.retain(|policy| (policy.port.0 ^ port) & policy.port.1 == 0);
-        Ok(Policies(all))
+        Policies(all)
     }
 
     /// Whether packets between the two addresses may need IPsec, or be blocked, in either direction.
@@ -240,6 +244,15 @@ mod tests {
         assert!(covers(&all, "192.0.2.7"));
         assert!(!covers(&all, "203.0.113.7"));
         assert!(!covers(&all, "2001:db8::1"));
+    }
+
+    #[test]
+    fn a_policy_for_another_port_covers_nothing() {
+        for (port, count) in [((4789, 0xffff), 1), ((53, 0xffff), 0), ((0, 0), 1)] {
+            let all = policy(10, true, 0).map(|policy| Policy { port, ..policy });
+            let kept = Policies::for_port(Vec::from_iter(all), 4789);
+            assert_eq!(kept.0.len(), count, "{port:?}");
+        }
     }
 
     #[test]
