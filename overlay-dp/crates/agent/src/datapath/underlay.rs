@@ -26,14 +26,14 @@ impl Datapath {
     }
 
     /// Makes the programs look for VTEPs that IPsec covers. Until there is a device, those are cut off.
-    pub fn expect_ipsec(&mut self) {
-        let at_least_none = |device| match device {
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses.
+    pub fn expect_ipsec(&mut self) -> Result<()> {
+        self.bpf.change_ipsec_device(|device| match device {
             0 => Underlay::NO_DEVICE,
             ifindex => ifindex,
-        };
-        if let Err(error) = self.bpf.change_ipsec_device(at_least_none) {
-            tracing::error!("can't make tunnels obey the host's IPsec: {error:#}");
-        }
+        })
     }
 
     /// Sets the device for those VTEPs. Without policies, the programs stop looking for them.

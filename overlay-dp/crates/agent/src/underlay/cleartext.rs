@@ -41,7 +41,8 @@ impl Underlay {
         }
     }
 
-    /// Warns once of each such network that spans hosts which reach each other at public addresses.
+    /// Warns once of each such network that spans hosts which reach each other at public addresses, without
+    /// the host's own IPsec.
     pub(super) fn warn_of_cleartext(&mut self) {
         let site = Site {
             lans: self.lans(),
@@ -50,7 +51,8 @@ impl Underlay {
         let exposed: HashMap<HostId, Host> = self.peers.read(|table| {
             let exposed = table
                 .peers()
-                .filter(|it| it.cleartext(site) == Cleartext::Exposed);
+                .filter(|it| it.cleartext(site) == Cleartext::Exposed)
+                .filter(|peer| self.ipsec.is_none() || !self.is_covered(peer.host().vtep));
             exposed
                 .map(Peer::host)
                 .map(|it| (it.id, it.clone()))

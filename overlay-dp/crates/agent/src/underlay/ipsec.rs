@@ -17,13 +17,17 @@ impl Underlay {
             tracing::warn!(%error, "all tunnels pass through the kernel's stack, which is slower");
         });
         let policies = policies.ok();
-        if policies != self.ipsec {
-            self.ipsec = policies;
-            if self.may_have_ipsec() {
-                datapath.expect_ipsec();
-            }
-            self.reconcile_covered_vteps(datapath);
+        if policies == self.ipsec {
+            return;
         }
+        if policies != Some(Policies::default())
+            && let Err(error) = datapath.expect_ipsec()
+        {
+            // The next tick finds the same change, and tries again.
+            return tracing::error!("can't make tunnels obey the host's IPsec: {error:#}");
+        }
+        self.ipsec = policies;
+        self.reconcile_covered_vteps(datapath);
     }
 
     /// Tells the programs which VTEPs are covered. The device follows with the next lookup.
