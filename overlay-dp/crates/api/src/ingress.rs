@@ -34,6 +34,9 @@ pub struct IngressReport {
     pub covers_ipv6: bool,
 }
 
+/// The name of Docker's network through which Swarm's tasks reach the host, and by default of its bridge.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
 /// The first two bytes of the ranges from which a migration takes its temporary subnet. The private ones come first,
 /// because applications may only admit such clients. The last one is reserved for benchmarks (RFC 2544).
 pub const SPARE_RANGES: [[u8; 2]; 3] = [[10, 255], [172, 30], [198, 19]];

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
+use overlay_api::ingress::GATEWAY_BRIDGE;
 use parking_lot::Mutex;
 
 pub use identity::{SERVICE_LABEL, STACK_LABEL};
@@ -24,8 +25,6 @@ use crate::client::{Client, Network};
 use crate::model::{Attachment, Container, GatewayBridge, Running};
 use crate::wire::short;
 
-/// The name of Docker's network for the gateway bridge, and by default of the bridge.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The option that names a network's bridge.
 const IFNAME_OPTION: &str = "com.docker.network.bridge.name";
 /// The number of entries after which a cache starts over.

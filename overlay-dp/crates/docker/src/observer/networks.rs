@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
+use overlay_api::ingress::GATEWAY_BRIDGE;
 use overlay_core::policy::labels::{DockerNetwork, unqualified};
 
 use super::identity::{COMPOSE_PROJECT, STACK_LABEL};
-use super::{GATEWAY_BRIDGE, Observer, remember};
+use super::{Observer, remember};
 use crate::client::{Network, NetworkSettings};
 use crate::model::Container;
 use crate::{DOCKERS_DRIVER, is_our_driver};

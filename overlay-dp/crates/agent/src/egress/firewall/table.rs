@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use overlay_api::Instance;
+use overlay_api::ingress::GATEWAY_BRIDGE;
 use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::EPHEMERAL;
 use overlay_common::wire::{PROTO_SCTP, PROTO_TCP, PROTO_UDP};
@@ -32,9 +33,6 @@ use crate::nft::{add, label, of};
 /// Marks the first packet of a connection that must be masqueraded, unless it has another program's
 /// mark. CNI's `portmap` and Podman use this value for the same purpose.
 const MASQUERADE: u32 = 0x2000;
-
-/// The interface through which Swarm's tasks reach the host.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// The protocols whose replies the programs can give to the host.
 const WITH_PORTS: [u8; 3] = [PROTO_TCP, PROTO_UDP, PROTO_SCTP];
