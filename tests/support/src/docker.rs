@@ -71,6 +71,8 @@ DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1 exec dockerd "$@" --seccomp-profile $dir/s
 pub const IMAGE: &str = "overlay-lab";
 const STARTING: Duration = Duration::from_secs(60);
 const ENDING: Duration = Duration::from_secs(20);
+/// How much of a crashed daemon's stack trace is shown.
+const CRASH_LINES: usize = 40;
 /// Containers end after this time, even if their daemon is gone.
 const AT_MOST_SECONDS: u32 = 3600;
 
@@ -402,6 +404,13 @@ impl Drop for Dockerd {
                 self.tidy(&format!("rm -f {}", all.join(" ")));
             }
             self.tidy("swarm leave --force");
+        } else if let Some(daemon) = self.running.take() {
+            let ended = daemon.finish(Duration::from_secs(1));
+            let log = ended.map_or_else(|error| error.to_string(), |done| done.stderr);
+            let is_routine = |line: &&str| !line.starts_with("panic") && !line.starts_with("fatal");
+            for line in log.lines().skip_while(is_routine).take(CRASH_LINES) {
+                eprintln!("dockerd: {line}");
+            }
         }
         self.stop();
     }
