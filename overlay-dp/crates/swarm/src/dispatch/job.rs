@@ -1,4 +1,7 @@
-//! Takes a step on active nodes, as a global job of Swarm.
+//! Takes a step on active nodes, as a *job*: a global service whose tasks are not restarted.
+//!
+//! Swarm's own job mode is unsafe. A manager that loses the leadership keeps its orchestrator for jobs, which then
+//! starts tasks twice, and can crash the daemon when a job is removed.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -8,13 +11,12 @@ use futures_util::future::join_all;
 use ipnetwork::Ipv4Network;
 use overlay_docker::installation::service;
 use overlay_docker_api::{
-    Attachment, Client, Container, Kind, Node, SERVICE_NAME_LABEL, Scale, ServiceSpec, ServiceTask,
-    TaskState,
+    Attachment, Client, Kind, Node, Scale, ServiceSpec, ServiceTask, TaskState,
 };
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::node::sweep::{remove_containers, sweep};
+use crate::node::sweep::sweep;
 use crate::step::{Agent, Call, Report, Request, Step};
 use crate::{STEP, names, none_left, task, wait};
 
@@ -35,13 +37,12 @@ pub async fn run(
         return Ok(Vec::new());
     }
     let constraints = task::constraints_for(client, nodes).await?;
-    let mut spec = task::service_spec(
+    let spec = task::service_spec(
         name,
         request.image(),
         &Call::Job(request.clone()),
         constraints,
     );
-    spec.mode.global_job = Some(Scale::default());
     let job = start(client, spec).await?;
     let results = match ended_tasks(client, &job, nodes, limit).await {
         // These tasks remove their own containers.
@@ -71,10 +72,7 @@ pub async fn drop_local_networks(
     limit: Duration,
 ) -> Result<()> {
     let constraints = task::constraints_for(client, nodes).await?;
-    let mut spec = placeholder(job, networks, constraints);
-    // Docker 20.10 never removes the tasks of a removed job, so a job would leave new copies.
-    spec.mode.global = Some(Scale::default());
-    let job = start(client, spec).await?;
+    let job = start(client, placeholder(job, networks, constraints)).await?;
     let ended = ended_tasks(client, &job, nodes, limit).await;
     client.remove(Kind::Service, &job).await?;
     ended.map(drop)
@@ -116,8 +114,9 @@ fn placeholder(job: &str, networks: &[&str], constraints: Vec<String>) -> Servic
     spec
 }
 
-/// Creates a service whose tasks are not restarted, and returns its id.
+/// Creates a job, and returns its id.
 async fn start(client: &Client, mut spec: ServiceSpec) -> Result<String> {
+    spec.mode.global = Some(Scale::default());
     let template = &mut spec.task_template;
     template.restart_policy.get_or_insert_default().condition = "none".to_owned();
     template
@@ -133,42 +132,9 @@ pub async fn serve(client: &Client, request: &Request) -> Result<u8> {
         return sweep(client).await.map(|()| 0);
     }
     let own = task::own_container(client).await?;
-    if let Some(status) = repeat_result(client, &own).await {
-        return Ok(status);
-    }
-    // Docker 20.10 keeps the containers of earlier jobs, and a migration has many.
-    if let Some(job) = own.config.labels.get(SERVICE_NAME_LABEL) {
-        remove_containers(client, &format!("{SERVICE_NAME_LABEL}={job}"), "exited").await?;
-    }
     let report = request.run(client, &own.image).await?;
     println!("{}", json!(report.details));
     Ok(report.agent as u8)
-}
-
-/// Prints the output of this job's earlier task on the node, if there is one, and returns its exit status.
-///
-/// Whatever the restart policy, Swarm may replace a job's task whose status isn't 0. The step must not run again, and
-/// the command may be about to read the earlier task's log.
-async fn repeat_result(client: &Client, own: &Container) -> Option<u8> {
-    const SERVICE_ID: &str = "com.docker.swarm.service.id";
-    let label = format!("{SERVICE_ID}={}", own.config.labels.get(SERVICE_ID)?);
-    let earlier = client
-        .containers(&[("label", &label), ("status", "exited")])
-        .await
-        .ok()?
-        .pop()?;
-    let status = client
-        .container(&earlier.id)
-        .await
-        .ok()??
-        .state
-        .exit_code
-        .try_into()
-        .ok()?;
-    let log = client.container_log(&earlier.id).await.ok()?;
-    print!("{}", log.stdout);
-    eprint!("{}", log.stderr);
-    Some(status)
 }
 
 /// Waits for the end of the job's task on each node.

@@ -22,7 +22,7 @@ pub async fn sweep(client: &Client) -> Result<()> {
 }
 
 /// Removes the containers with this label and status.
-pub async fn remove_containers(client: &Client, label: &str, status: &str) -> Result<()> {
+async fn remove_containers(client: &Client, label: &str, status: &str) -> Result<()> {
     for container in client
         .containers(&[("label", label), ("status", status)])
         .await?
