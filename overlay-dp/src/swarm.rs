@@ -90,7 +90,9 @@ impl Undo {
                 bail!("interrupted");
             }
         }
-        bail!("interrupted: a step that has begun is completed, and the same command resumes")
+        bail!(
+            "interrupted: a step that has begun is completed, what was stopped stays so, and the same command resumes"
+        )
     }
 }
 

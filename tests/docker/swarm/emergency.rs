@@ -99,7 +99,7 @@ fn says(done: &Done, phrases: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Swarm would put the next task of `store` on host2, which has fewer.
+/// Without its constraint, Swarm would put the next task of `store` on host2, which has fewer.
 fn deploy_paas(bed: &Bed, shared: &Path) -> Result<()> {
     let (docker, first) = (
         bed.docker(1),
@@ -141,9 +141,6 @@ fn deploy_paas(bed: &Bed, shared: &Path) -> Result<()> {
         "exec {} /busybox touch /data/orders",
         bed.task(1, "store")?
     ))?;
-    docker.docker(&format!(
-        "service update -d --no-resolve-image --constraint-rm {first} store"
-    ))?;
     wait_slowly("the setup has finished", || {
         Ok(docker.docker("service ps setup")?.contains("Complete"))
     })
@@ -175,7 +172,8 @@ fn has_its_data(bed: &Bed) -> Result<()> {
     ))?;
     let constraints =
         docker.docker("service inspect -f {{.Spec.TaskTemplate.Placement.Constraints}} store")?;
-    ensure!(constraints == "[]", "{constraints}");
+    let own = format!("[node.hostname=={}]", bed.lab.host(1).ns.name());
+    ensure!(constraints == own, "{constraints}");
     Ok(())
 }
 

@@ -115,7 +115,8 @@ fn a_worker_keeps_no_copy_of_the_old_network() {
     });
 }
 
-/// `web` exits if it starts without `db`. Swarm would put the next task of `db` on the empty host2.
+/// `web` exits if it starts without `db`. Swarm would put the next task of `db` on the empty host2, until it gets the
+/// pin that the command prints.
 fn deploy(bed: &Bed) -> Result<()> {
     let (docker, options) = (bed.docker(1), "--network shop --update-monitor 1s");
     docker.docker("network create -d overlay shop")?;
@@ -137,10 +138,23 @@ fn deploy(bed: &Bed) -> Result<()> {
         &[],
         &format!("ping -c1 -W1 db && {SERVER}"),
     )?;
+    wait_slowly("web runs", || {
+        Ok(docker.docker("service ls -f name=web")?.contains("1/1"))
+    })?;
+    let refusal = migrate(bed, "--pause --force")?;
+    refusal.fails_with(&["only with --accept unpinned-data", "'db' has data on"])?;
+    ensure!(!docker.docker("network ls")?.contains("migration"));
+    let (_, remedy) = refusal
+        .stderr
+        .split_once("run 'docker ")
+        .context("no command")?;
+    let task = bed.task(1, "db")?;
+    docker.docker(remedy.split('\'').next().unwrap_or_default())?;
     wait_slowly("nothing is in the way", || {
         migrate(bed, "--dry-run")?.ok().map(|_| true)
     })?;
     let plan = migrate(bed, "--dry-run")?.stderr;
+    ensure!(bed.task(1, "db")? == task, "the pin has restarted it");
     for words in [
         "db stays on",
         "recommended: --pause",

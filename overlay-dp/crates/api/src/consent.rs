@@ -22,15 +22,17 @@ pub enum RiskKind {
     Addresses,
     /// New tasks start without the files in anonymous volumes, which stay on their nodes
     AnonymousVolumes,
-    /// Files in anonymous volumes are deleted, or a task may start away from its data
+    /// Files in anonymous volumes are deleted
     DataLoss,
+    /// Swarm may start a task on a node without its data or image
+    UnpinnedData,
     /// Swarm forgets the present tasks, with their logs
     Logs,
     /// A finished service stays stopped, and the next deployment runs it again
     FinishedTasks,
     /// A task that should run only once is interrupted or repeated
     RepeatedTasks,
-    /// Paused nodes may affect the updates and new tasks of other services
+    /// Has no effect
     OtherServices,
 }
 
@@ -64,10 +66,11 @@ impl fmt::Display for RiskKind {
 }
 
 impl Consent {
-    /// Combines `--accept` and `--force`. Scripts rely on `--force` never repeating a task.
+    /// Combines `--accept` and `--force`. Scripts rely on `--force` never repeating a task, nor taking one from its data.
     pub fn new(accepted: &[RiskKind], is_forced: bool) -> Self {
         let all = RiskKind::value_variants().iter();
-        let forced = all.filter(|kind| is_forced && **kind != RiskKind::RepeatedTasks);
+        let is_excepted = |kind| matches!(kind, RiskKind::RepeatedTasks | RiskKind::UnpinnedData);
+        let forced = all.filter(|kind| is_forced && !is_excepted(**kind));
         Self(forced.chain(accepted).copied().collect())
     }
 
@@ -82,12 +85,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_accepts_only_its_own_risk_and_force_repeats_no_task() {
+    fn a_name_accepts_only_its_own_risk_and_force_neither_repeats_nor_moves_a_task() {
         let named = Consent::new(&[RiskKind::Policies], false);
         let forced = Consent::new(&[], true);
         for &kind in RiskKind::value_variants() {
             assert_eq!(named.accepts(kind), kind == RiskKind::Policies);
-            assert_eq!(forced.accepts(kind), kind != RiskKind::RepeatedTasks);
+            let excepted = [RiskKind::RepeatedTasks, RiskKind::UnpinnedData];
+            assert_eq!(forced.accepts(kind), !excepted.contains(&kind));
         }
     }
 

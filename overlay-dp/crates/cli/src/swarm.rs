@@ -106,10 +106,10 @@ Examples:
         #[arg(long)]
         force: bool,
     },
-    /// Replace a service's tasks, and keep them on the nodes with their volumes and bind mounts
+    /// Replace a service's tasks, if they stay on the nodes with their data
     #[command(
-        after_help = "Unlike 'docker service update --force', it never runs a finished task again. After an \
-        interruption, the managers' agents complete it.
+        after_help = "Unlike 'docker service update --force', it refuses if a task could start without its data, or \
+        if a finished task would run again.
 
 Examples:
   overlay-dp swarm restart shop_db"
@@ -117,7 +117,7 @@ Examples:
     Restart {
         /// Name of the service in Swarm
         service: String,
-        /// Only begin the restart, and leave the rest to the managers' agents
+        /// Only begin the restart, and don't wait for the new tasks
         #[arg(short, long)]
         detach: bool,
         /// The accepted risks
@@ -207,7 +207,7 @@ pub struct ConsentArgs {
     /// Go on in spite of these risks, separated by commas
     #[arg(long, value_name = "RISK", value_delimiter = ',')]
     accept: Vec<RiskKind>,
-    /// Accept all risks except repeated-tasks, even the loss of data
+    /// Accept all risks except repeated-tasks and unpinned-data, even the loss of data
     #[arg(long)]
     force: bool,
 }

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::daemon::{Activation, Daemon};
 use crate::events::Events;
@@ -29,6 +29,16 @@ pub(crate) const LIMIT: usize = 64 << 20;
 /// The API version that this client is written for. What it uses is the same in older and newer
 /// versions.
 const VERSION: ApiVersion = ApiVersion(1, 44);
+
+/// What Swarm's errors say while it has no leader, or has just lost it. They have no status code of their own.
+const ELECTION_ERRORS: [&str; 4] = [
+    "leader",
+    "code = DeadlineExceeded",
+    "code = Unavailable",
+    "code = Canceled",
+];
+/// The time between two attempts during an election.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Docker's filters, as keys and values. Several values of a key are alternatives, except for labels.
 pub type Filters<'a> = &'a [(&'a str, &'a str)];
@@ -80,6 +90,8 @@ pub struct Client {
     pub uses_newest_version: bool,
     /// The encoded credentials that Swarm passes on to the nodes of a new service.
     pub registry_auth: Option<String>,
+    /// How long a request waits for Swarm to elect a leader. By default it fails at once.
+    pub election_timeout: Duration,
 }
 
 /// Major and minor version, as in `1.44`.
@@ -102,6 +114,7 @@ impl Client {
             versions: Mutex::new(None),
             uses_newest_version: false,
             registry_auth: None,
+            election_timeout: Duration::ZERO,
         }
     }
 
@@ -223,8 +236,31 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(u16, Bytes)> {
-        let asked = timeout(REQUEST_TIMEOUT, self.exchange(method, path, body)).await;
-        asked.with_context(|| format!("Docker does not answer {path}"))?
+        let started = Instant::now();
+        loop {
+            let asked = timeout(REQUEST_TIMEOUT, self.exchange(method.clone(), path, body)).await;
+            let is_election = match &asked {
+                Ok(Ok((500.., response))) => {
+                    let text = String::from_utf8_lossy(response);
+                    ELECTION_ERRORS.iter().any(|part| text.contains(part))
+                }
+                Ok(_) => false,
+                // Without a leader, requests queue up for Swarm's lock.
+                Err(_) => method == Method::GET,
+            };
+            if !is_election || !self.wait_for_election(started).await {
+                return asked.with_context(|| format!("Docker does not answer {path}"))?;
+            }
+        }
+    }
+
+    /// Waits for the next attempt. Returns false if the election has taken too long since the request has `started`.
+    pub(crate) async fn wait_for_election(&self, started: Instant) -> bool {
+        let has_time = started.elapsed() < self.election_timeout;
+        if has_time {
+            sleep(ELECTION_POLL_INTERVAL).await;
+        }
+        has_time
     }
 
     pub(crate) async fn exchange(
@@ -365,7 +401,16 @@ mod tests {
     use super::*;
 
     /// A client whose daemon supports these versions, and answers all other requests with `body`.
-    fn client_of(dir: &tempfile::TempDir, [oldest, newest]: [&str; 2], body: String) -> Client {
+    fn client_of(dir: &tempfile::TempDir, versions: [&str; 2], body: String) -> Client {
+        client_with(dir, versions, std::iter::repeat((200, body)))
+    }
+
+    /// The same with a status and a body for each request.
+    fn client_with(
+        dir: &tempfile::TempDir,
+        [oldest, newest]: [&str; 2],
+        mut responses: impl Iterator<Item = (u16, String)> + Send + 'static,
+    ) -> Client {
         let socket = dir.path().join("docker.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         let versions = json!({"MinAPIVersion": oldest, "ApiVersion": newest}).to_string();
@@ -373,13 +418,16 @@ mod tests {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 12];
                 stream.read_exact(&mut request).await.unwrap();
-                let body = if request == *b"GET /version" {
-                    &versions
+                let (status, body) = if request == *b"GET /version" {
+                    (200, versions.clone())
                 } else {
-                    &body
+                    responses.next().unwrap()
                 };
-                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
-                stream.write_all((head + body).as_bytes()).await.unwrap();
+                let head = format!(
+                    "HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n",
+                    body.len()
+                );
+                stream.write_all((head + &body).as_bytes()).await.unwrap();
                 tokio::spawn(async move { stream.read_to_end(&mut Vec::new()).await });
             }
         });
@@ -392,6 +440,33 @@ mod tests {
         let body = format!(r#"[{{"ID": "{}"}}]"#, "x".repeat(LIMIT));
         let client = client_of(&dir, ["1.24", "1.51"], body);
         assert_eq!(client.tasks(&[]).await.unwrap().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_nodes_are_listed_when_a_new_leader_knows_their_states() {
+        let node = |state, message| json!([{"Status": {"State": state, "Message": message}}]);
+        let responses = [
+            (
+                500,
+                json!({"message": "rpc error: code = DeadlineExceeded"}),
+            ),
+            (
+                200,
+                node("unknown", "… due to leadership change in cluster"),
+            ),
+            (200, node("ready", "")),
+            (200, node("unknown", "")),
+            (500, json!({"message": "The swarm does not have a leader."})),
+        ];
+        let responses = responses.map(|(status, body)| (status, body.to_string()));
+        let dir = tempfile::tempdir().unwrap();
+        let mut client = client_with(&dir, ["1.24", "1.51"], responses.into_iter());
+        client.election_timeout = REQUEST_TIMEOUT;
+        assert!(client.nodes().await.unwrap()[0].is_ready);
+        // This node has never connected, and would be waited for each time.
+        assert!(client.nodes().await.unwrap()[0].is_unknown);
+        client.election_timeout = Duration::ZERO;
+        assert!(client.nodes().await.is_err());
     }
 
     #[tokio::test]

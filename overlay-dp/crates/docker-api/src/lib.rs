@@ -33,7 +33,7 @@ pub use daemon::{Daemon, parse_config};
 pub use events::{Event, Events, take_events};
 pub use images::Image;
 pub use networks::{Attached, InNetwork, Ipam, IpamPool, Network, RequestedAddresses};
-pub use nodes::{Node, PAUSE_LABEL, UNMANAGED};
+pub use nodes::{Node, UNMANAGED};
 pub use object::{Labels, Named, Version, parse_time};
 pub use run::{LogConfig, NewContainer, NewHostConfig, Output};
 pub use service_spec::*;

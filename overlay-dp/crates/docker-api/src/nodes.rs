@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::SWARM_DRIVER;
 use crate::client::{Client, Kind};
@@ -11,11 +12,6 @@ use crate::object::Labels;
 
 /// The key and value of the label with which an operator keeps `swarm install` off a node.
 pub const UNMANAGED: (&str, &str) = ("overlay-dp", "unmanaged");
-
-/// The label of a node that we have paused for a moment, to keep a new task from it.
-pub const PAUSE_LABEL: &str = "overlay-dp-placement";
-/// How often a node is read again if it changes before our update.
-const UPDATE_ATTEMPTS: usize = 5;
 
 /// A node, as in `docker node ls`.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +32,9 @@ pub struct Node {
     pub is_unknown: bool,
     /// Whether Swarm has given up on it, and replaces its tasks.
     pub is_down: bool,
-    /// Whether it is neither drained nor paused by an operator.
+    /// Whether it is neither drained nor paused.
     pub is_active: bool,
-    /// Whether anyone has paused it.
+    /// Whether it is paused.
     pub is_paused: bool,
     /// `docker node update --label-add`
     pub labels: Labels,
@@ -56,16 +52,6 @@ impl Node {
     /// Whether Swarm starts the tasks of `swarm install` on this node.
     pub fn takes_our_tasks(&self) -> bool {
         self.is_linux && self.is_ready && self.is_active && !self.is_unmanaged
-    }
-
-    /// Whether it has the label [`PAUSE_LABEL`]. An operator may have changed its availability since.
-    pub fn has_pause_label(&self) -> bool {
-        self.labels.contains_key(PAUSE_LABEL)
-    }
-
-    /// Whether [`Client::pause_node`] has paused it.
-    pub fn is_paused_by_us(&self) -> bool {
-        self.is_paused && self.has_pause_label()
     }
 
     /// Returns false if it certainly fails one of these placement constraints.
@@ -88,6 +74,7 @@ impl Node {
         let (labels, label) = match key {
             "node.id" => return Some(&self.id),
             "node.hostname" => return Some(&self.name),
+            "node.platform.os" => return Some(if self.is_linux { "linux" } else { "windows" }),
             "node.role" => return Some(if self.is_manager { "manager" } else { "worker" }),
             _ => match key.split_once(".labels.")? {
                 ("node", label) => (&self.labels, label),
@@ -111,68 +98,26 @@ impl Client {
         Ok(self.inspect(Kind::Node, id).await?.as_ref().map(parse))
     }
 
-    /// All nodes, by name.
+    /// All nodes, by name. To a new leader none is ready at first, so this waits for the end of that too: see
+    /// [`Client::election_timeout`].
     pub async fn nodes(&self) -> Result<Vec<Node>> {
-        let mut all: Vec<Node> = self.list("/nodes?", &[]).await?.iter().map(parse).collect();
+        let is_awaited = |node: &Value| {
+            let status = &node["Status"];
+            status["State"] == "unknown" && text(&status["Message"]).contains("leadership change")
+        };
+        let started = Instant::now();
+        let mut listed = self.list("/nodes?", &[]).await?;
+        while listed.iter().any(is_awaited) && self.wait_for_election(started).await {
+            listed = self.list("/nodes?", &[]).await?;
+        }
+        let mut all = Vec::from_iter(listed.iter().map(parse));
         all.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(all)
-    }
-
-    /// Pauses an active node and gives it [`PAUSE_LABEL`], or undoes that. An operator's own setting stays.
-    pub async fn pause_node(&self, id: &str, pauses: bool) -> Result<()> {
-        self.update_node(id, |spec| set_paused(spec, pauses)).await
-    }
-
-    /// Sets a node's label, or with `None` removes it.
-    pub async fn set_node_label(&self, id: &str, key: &str, value: Option<&str>) -> Result<()> {
-        self.update_node(id, |spec| set_label(spec, key, value))
-            .await
-    }
-
-    /// Changes a node's spec. Succeeds if the node no longer exists.
-    async fn update_node(&self, id: &str, change: impl Fn(&mut Value)) -> Result<()> {
-        for _ in 0..UPDATE_ATTEMPTS {
-            let Some(node) = self.inspect::<Value>(Kind::Node, id).await? else {
-                return Ok(());
-            };
-            let mut spec = node["Spec"].clone();
-            change(&mut spec);
-            if spec == node["Spec"] {
-                return Ok(());
-            }
-            let path = format!("/nodes/{id}/update?version={}", node["Version"]["Index"]);
-            match self.post(&path, &spec).await {
-                Err(error) if error.to_string().contains("out of sequence") => {}
-                result => return result.map(drop),
-            }
-        }
-        bail!("node {id} keeps changing: try again")
-    }
-}
-
-fn set_paused(spec: &mut Value, pauses: bool) {
-    if !pauses {
-        if spec["Availability"] == "pause" && spec["Labels"][PAUSE_LABEL].is_string() {
-            spec["Availability"] = "active".into();
-        }
-        set_label(spec, PAUSE_LABEL, None);
-    } else if spec["Availability"] == "active" {
-        spec["Availability"] = "pause".into();
-        set_label(spec, PAUSE_LABEL, Some("paused"));
-    }
-}
-
-fn set_label(spec: &mut Value, key: &str, value: Option<&str>) {
-    if let Some(value) = value {
-        spec["Labels"][key] = value.into();
-    } else if let Some(labels) = spec["Labels"].as_object_mut() {
-        labels.remove(key);
     }
 }
 
 fn parse(node: &Value) -> Node {
     let labels = |labels: &Value| serde_json::from_value(labels.clone()).unwrap_or_default();
-    let is_paused = node["Spec"]["Availability"] == "pause";
     let (description, advertised) = (
         &node["Description"],
         text(&node["ManagerStatus"]["Addr"]).parse::<SocketAddr>(),
@@ -189,9 +134,8 @@ fn parse(node: &Value) -> Node {
         is_ready: node["Status"]["State"] == "ready",
         is_unknown: node["Status"]["State"] == "unknown",
         is_down: node["Status"]["State"] == "down",
-        is_active: node["Spec"]["Availability"] == "active"
-            || is_paused && node["Spec"]["Labels"][PAUSE_LABEL].is_string(),
-        is_paused,
+        is_active: node["Spec"]["Availability"] == "active",
+        is_paused: node["Spec"]["Availability"] == "pause",
         labels: labels(&node["Spec"]["Labels"]),
         engine_labels: labels(&description["Engine"]["Labels"]),
         // Swarm's constraints ignore the case.
@@ -216,29 +160,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn our_pause_keeps_the_operators_settings() {
-        for availability in ["active", "pause", "drain"] {
-            let given = json!({"Availability": availability, "Labels": {"disk": "ssd"}});
-            let mut spec = given.clone();
-            set_paused(&mut spec, true);
-            let node = parse(&json!({"Spec": spec}));
-            assert_eq!(
-                [node.is_paused_by_us(), node.is_active],
-                [availability == "active"; 2]
-            );
-            let mut drained = spec.clone();
-            set_paused(&mut spec, false);
-            assert_eq!(spec, given);
-            drained["Availability"] = "drain".into();
-            set_paused(&mut drained, false);
-            assert_eq!(
-                drained,
-                json!({"Availability": "drain", "Labels": {"disk": "ssd"}})
-            );
-        }
-    }
 
     #[test]
     fn only_a_known_attribute_excludes_a_node() {

@@ -271,6 +271,14 @@ impl ServiceSpec {
 }
 
 impl UpdateConfig {
+    /// The settings of a service that has none.
+    pub fn implied() -> Self {
+        Self {
+            parallelism: 1,
+            ..Self::default()
+        }
+    }
+
     /// The time between two batches.
     pub fn delay(&self) -> Duration {
         duration(self.delay)
@@ -295,13 +303,10 @@ impl TaskSpec {
             .filter(|count| *count > 0)
     }
 
-    /// Whether the task reserves CPUs, memory or other resources of its node.
-    pub fn has_reservations(&self) -> bool {
-        let reservations = self
-            .unknown
-            .get("Resources")
-            .and_then(|all| all["Reservations"].as_object());
-        reservations.is_some_and(|reserved| !reserved.is_empty())
+    /// See [`RestartPolicy::delay`]. It is 0 if the service doesn't say.
+    pub fn restart_delay(&self) -> Duration {
+        let policy = self.restart_policy.as_ref();
+        duration(policy.and_then(|policy| policy.delay).unwrap_or(0))
     }
 
     /// The time until the task's first regular health check. An image's own check is not known here.
@@ -346,15 +351,35 @@ impl Mount {
         }
     }
 
-    /// Whether another node may lack its contents. A volume's driver doesn't tell that, so all volumes count.
-    pub fn is_local(&self) -> bool {
+    /// Whether the container may store data there.
+    pub fn stores_data(&self) -> bool {
         matches!(&*self.kind, "volume" | "bind" | "")
+            && !self.read_only
+            && !self.source.ends_with(".sock")
     }
 
-    /// Whether the container may store data there that only its node has.
-    pub fn stores_data(&self) -> bool {
-        self.is_local() && !self.read_only && !self.source.ends_with(".sock")
+    /// Whether each task gets a new volume.
+    pub fn is_per_task(&self) -> bool {
+        self.source.is_empty()
+            || self.source.contains(".Task.ID")
+            || self.source.contains(".Task.Name")
     }
+
+    /// Whether its own options name a network file system.
+    pub fn is_remote(&self) -> bool {
+        let options = self.unknown.get("VolumeOptions");
+        let kind = options.and_then(|all| all["DriverConfig"]["Options"]["type"].as_str());
+        kind.is_some_and(is_network_file_system)
+    }
+}
+
+/// Whether several nodes can mount the same file system of this type, as `mount -t` names it.
+pub fn is_network_file_system(kind: &str) -> bool {
+    const KINDS: &str = "beegfs ceph ceph-fuse cifs gfs2 glusterfs juicefs lustre nfs nfs4 ocfs2 rclone s3fs \
+                         seaweedfs smb3 sshfs";
+    KINDS
+        .split(' ')
+        .any(|known| known == kind.trim_start_matches("fuse."))
 }
 
 fn duration(nanoseconds: i64) -> Duration {

@@ -59,8 +59,8 @@ use records::Store;
 use swarm::Swarm;
 pub use swarm::explain::{Explanation, HostModeTask};
 pub use swarm::{
-    ingress_ports, local_tasks, network_refusals, promote, release_plugin, service_label_mistakes,
-    uninstall, with_stand_in, withdraw_driver,
+    StaleCopies, ingress_ports, local_tasks, network_refusals, promote, release_plugin,
+    service_label_mistakes, uninstall, with_stand_in, withdraw_driver,
 };
 pub use wire::GENERIC;
 

@@ -129,6 +129,13 @@ async fn connect(socket: &Path) -> Result<Client> {
     Ok(client)
 }
 
+/// Same as [`connect`], for a command that must not leave its work half done because Swarm elects another leader.
+async fn connect_across_elections(socket: &Path) -> Result<Client> {
+    let mut client = connect(socket).await?;
+    client.election_timeout = REACTION_TIMEOUT;
+    Ok(client)
+}
+
 /// Waits until an agent has filled in a setting.
 async fn wait_for_agent(
     client: &Client,

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `plan` | reads what Swarm has |
 //! | `review`, `describe`, `outage` | find obstacles and risks, and explain the plan |
-//! | `execute` | takes the steps, and restores the services after a failure |
+//! | `execute` | takes the steps, and starts the services again after a failure |
 //! | `rollout`, `order`, `stage` | update the services |
 
 mod describe;
@@ -37,12 +37,11 @@ use overlay_api::Instance;
 use overlay_api::consent::{Consent, RiskKind};
 use overlay_docker::DOCKERS_DRIVER;
 use overlay_docker::installation::PLAN_LABEL;
-use overlay_docker::replacement::window;
 use overlay_docker_api::Client;
 
 use crate::dispatch::nodes::Nodes;
 use crate::survey::Survey;
-use crate::{REACTION_TIMEOUT, connect, none_left, risks, test_objects, wait};
+use crate::{REACTION_TIMEOUT, connect_across_elections, none_left, risks, test_objects, wait};
 use execute::Execution;
 use plan::Plan;
 pub use plan::migrating_network;
@@ -81,12 +80,9 @@ impl Migration {
 /// Names what can't be moved before it changes anything. After a later error the services run, and the migration
 /// can be repeated.
 pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) -> Result<String> {
-    let (client, driver) = (&connect(socket).await?, &migration.driver);
+    let (client, driver) = (&connect_across_elections(socket).await?, &migration.driver);
     if migration.networks.is_empty() && !migration.is_dry_run {
         test_objects::remove(client, None).await?;
-    }
-    if !migration.is_dry_run {
-        window::recover(client).await?;
     }
     let mut plan = read_between_runs(client, migration).await?;
     let nodes = &Nodes::new(client, instance, migration.image.clone(), plan.job_name()).await?;
@@ -110,7 +106,9 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
     // Swarm may have given up on a node that the survey has waited for.
     plan.nodes = client.nodes().await?;
     survey.add_to(&mut plan.services);
+    let missing_pins = plan.record_homes();
     let mut review = Review::of(nodes, &plan, survey).await?;
+    review.risks.extend(missing_pins);
     plan.pauses |= review.needs_pause;
     let addresses = fixed_addresses::risks(&plan, survey).into_iter();
     review

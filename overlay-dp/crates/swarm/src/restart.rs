@@ -1,19 +1,17 @@
-//! `swarm restart`: replaces a service's tasks, and keeps them with their data.
+//! `swarm restart`: replaces a service's tasks, if they stay with their data.
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::Instance;
 use overlay_api::consent::{Consent, RiskKind};
-use overlay_docker::replacement::{
-    Method, Saved, Workload, advance_restart, begin_restart, review_restart, window,
-};
-use overlay_docker_api::SwarmService;
+use overlay_docker::replacement::{self, Homes, Method, Workload, review_restart};
+use overlay_docker_api::Node;
 
 use crate::dispatch::checks::job_name;
 use crate::dispatch::nodes::Nodes;
 use crate::survey::Survey;
-use crate::{START_TIMEOUT, connect, risks, wait};
+use crate::{START_TIMEOUT, connect_across_elections, risks, wait};
 
 /// What `swarm restart` is asked for.
 pub struct Restart {
@@ -21,63 +19,83 @@ pub struct Restart {
     pub service: String,
     /// The risks that the operator accepts.
     pub consent: Consent,
-    /// Whether to leave the restart to the managers' agents once it has begun.
+    /// Whether to return once the restart has begun.
     pub detaches: bool,
 }
 
-/// Restarts a service, or resumes its restart.
+/// Restarts a service, or waits for its restart.
 ///
 /// # Errors
 /// Changes nothing if the restart would repeat a finished task, or has a risk that is not accepted.
 pub async fn restart(socket: &Path, instance: &Instance, restart: &Restart) -> Result<String> {
-    let (client, name) = (&connect(socket).await?, &*restart.service);
-    window::recover(client).await?;
-    let service = client.service(name).await?.with_context(|| {
+    let (client, name) = (&connect_across_elections(socket).await?, &*restart.service);
+    client.service(name).await?.with_context(|| {
         format!(
             "Swarm has no service '{}': see 'docker service ls'",
             name.escape_debug()
         )
     })?;
-    let nodes = &Nodes::new(client, instance, None, job_name(client).await?).await?;
-    begin(nodes, service.clone(), &restart.consent).await?;
+    let read = async || {
+        let nodes = client.nodes().await?;
+        anyhow::Ok((Workload::read_one(client, name, &nodes).await?, nodes))
+    };
+    let (service, all) = read().await?;
+    let (mut counter, mut homes) = (service.spec().task_template.force_update, Homes::new());
+    if !service.is_restarting() {
+        let nodes = &Nodes::new(client, instance, None, job_name(client).await?).await?;
+        (counter, homes) = (
+            counter.wrapping_add(1),
+            begin(nodes, service, &all, &restart.consent).await?,
+        );
+    }
     if restart.detaches {
-        advance_restart(client, name, nodes.place_tasks()).await?;
-        return Ok(format!(
-            "the managers' agents are replacing the tasks of {name}"
-        ));
+        return Ok(format!("Swarm is replacing the tasks of {name}"));
     }
+    let advice = format!("see 'docker service ps --no-trunc {name}'");
     wait(START_TIMEOUT, async || {
-        let is_done = advance_restart(client, name, nodes.place_tasks()).await?;
-        let what = || format!("the tasks of {name}: see 'docker service ps --no-trunc {name}'");
-        Ok(is_done.then_some(()).ok_or_else(what))
+        let (service, all) = read().await?;
+        let status = &service.service.update_status;
+        ensure!(
+            service.spec().task_template.force_update >= counter,
+            "Swarm has rolled the restart back: {advice}"
+        );
+        ensure!(
+            !status.is_paused(),
+            "Swarm has paused the restart, because a task has failed: {advice}"
+        );
+        if status.is_running() || !service.is_settled(|task| task.spec.force_update >= counter) {
+            return Ok(Err(format!("the tasks of {name}: {advice}")));
+        }
+        if let Some(loss) = service.describe_lost_homes(&homes, &all) {
+            bail!(loss);
+        }
+        Ok(Ok(format!("replaced the tasks of {name}")))
     })
-    .await?;
-    let counter = |service: &SwarmService| service.spec.task_template.force_update;
-    let was_under_way = Saved::of(&service.spec).is_some();
-    if !was_under_way
-        && client.service(name).await?.as_ref().map(counter) == Some(counter(&service))
-    {
-        bail!("Swarm has rolled the restart back: see 'docker service ps --no-trunc {name}'");
-    }
-    Ok(format!("replaced the tasks of {name}"))
+    .await
 }
 
-async fn begin(nodes: &Nodes<'_>, service: SwarmService, consent: &Consent) -> Result<()> {
-    let (client, all) = (nodes.client, nodes.client.nodes().await?);
-    let mut services = Workload::read(client, vec![service], &all).await?;
-    review_restart(&services[0], &all)?;
-    if Saved::of(services[0].spec()).is_some() {
-        return Ok(());
-    }
+/// Returns the nodes to which the tasks must return.
+async fn begin(
+    nodes: &Nodes<'_>,
+    service: Workload,
+    all: &[Node],
+    consent: &Consent,
+) -> Result<Homes> {
+    let (client, mut services) = (nodes.client, [service]);
+    review_restart(&services[0], all)?;
     nodes.check_release().await?;
-    let (is_lost, used) = (services[0].awaits_node_with_data(), services[0].nodes());
+    let [service] = &services;
+    let (asks_all, used) = (
+        service.awaits_node_with_data() || service.may_have_local_image(),
+        service.nodes(),
+    );
     let asked = all
         .iter()
-        .filter(|node| is_lost || used.contains(&*node.id));
+        .filter(|node| asks_all || used.contains(&*node.id));
     let survey = Survey::take(nodes, asked, &services, Vec::new()).await?;
     survey.add_to(&mut services);
-    let mut found = review_restart(&services[0], &all)?;
-    found.extend(risks::of_replacement(client, &services, &all, &survey, Method::Restart).await?);
+    let mut found = review_restart(&services[0], all)?;
+    found.extend(risks::of_replacement(client, &services, &survey, Method::Restart).await?);
     for (node, cause) in &survey.missed {
         let text = format!("the volumes on {} were not checked ({cause})", node.name);
         if nodes.why_unreachable(node).is_none() {
@@ -92,5 +110,14 @@ async fn begin(nodes: &Nodes<'_>, service: SwarmService, consent: &Consent) -> R
     if let Some(latest) = latest.filter(|latest| latest.spec == *services[0].spec()) {
         services[0].service = latest;
     }
-    begin_restart(client, &services[0], &all).await
+    let [service] = &services;
+    let is_applied = replacement::restart(service).apply(client).await?;
+    ensure!(
+        is_applied,
+        "service '{}' has just been changed: try again",
+        service.name()
+    );
+    let mut homes = service.data_location(all).homes;
+    homes.retain(|_, _| service.is_pinned(all));
+    Ok(homes)
 }

@@ -4,56 +4,26 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
 use overlay_api::consent::{Consent, Risk, RiskKind};
-use overlay_docker::installation::NAME;
-use overlay_docker::replacement::{Method, Saved, Workload, window};
-use overlay_docker_api::{Client, Node};
+use overlay_docker::replacement::{Method, Saved, Workload};
+use overlay_docker_api::Client;
 
 use crate::refuse;
 use crate::survey::Survey;
 
-/// The risks for volumes, logs and other services. A service whose replacement has begun has passed this before.
+/// The risks for anonymous volumes and logs. A service whose replacement has begun has passed this before.
 pub async fn of_replacement(
     client: &Client,
     services: &[Workload],
-    nodes: &[Node],
     survey: &Survey,
     method: Method,
 ) -> Result<Vec<Risk>> {
-    let (limit, mut risks) = (client.task_history_limit().await?, Vec::new());
-    let new = Vec::from_iter(
-        services
-            .iter()
-            .filter(|service| Saved::of(service.spec()).is_none()),
-    );
-    for service in &new {
-        risks.extend(of_history(service, survey, method, limit));
-    }
-    if new
+    let limit = client.task_history_limit().await?;
+    let new = services
         .iter()
-        .any(|service| service.pauses_nodes(nodes, method) || service.has_finished())
-    {
-        for other in window::disturbed_services(client, nodes).await? {
-            if services.iter().all(|own| own.name() != other.name()) && !only_renews_keepers(&other)
-            {
-                risks.push(RiskKind::OtherServices.risk(format!(
-                    "service '{}' is in the middle of an update, which pausing nodes could speed up \
-                     or send to one node: wait for it, or roll it back",
-                    other.name()
-                )));
-            }
-        }
-    }
-    Ok(risks)
-}
-
-/// Whether this is our own service in an update that replaces no agent. The agents begin one whenever the secret
-/// for joining changes, and it may go at any pace.
-fn only_renews_keepers(service: &Workload) -> bool {
-    let image = &service.spec().task_template.container_spec.image;
-    service.name() == NAME
-        && service
-            .running_tasks()
-            .all(|task| task.spec.container_spec.image == *image)
+        .filter(|service| Saved::of(service.spec()).is_none());
+    Ok(Vec::from_iter(new.flat_map(|service| {
+        of_history(service, survey, method, limit)
+    })))
 }
 
 /// Prints the accepted risks. Fails if there are obstacles or other risks.
@@ -142,12 +112,7 @@ fn of_history(
 
 /// The paths of the volumes that belong to single tasks and may have files, and where these volumes are.
 fn anonymous_volumes(service: &Workload, survey: &Survey) -> (String, String) {
-    let is_per_task = |source: &str| {
-        source.is_empty() || source.contains(".Task.ID") || source.contains(".Task.Name")
-    };
-    let declared = service
-        .data_mounts()
-        .filter(|mount| is_per_task(&mount.source));
+    let declared = service.data_mounts().filter(|mount| mount.is_per_task());
     let (mut paths, mut places) = (
         BTreeSet::from_iter(declared.map(|mount| &mount.target)),
         Vec::new(),
@@ -177,6 +142,7 @@ fn anonymous_volumes(service: &Workload, survey: &Survey) -> (String, String) {
 
 #[cfg(test)]
 mod tests {
+    use overlay_docker_api::Node;
     use serde_json::{from_value, json};
 
     use super::*;
@@ -195,26 +161,6 @@ mod tests {
                 from_value(json!([{"Type": "volume", "Source": source, "Target": "/data"}]))
                     .unwrap();
             assert_eq!(anonymous_volumes(&service, &Survey::default()).0, expected);
-        }
-    }
-
-    #[test]
-    fn our_own_update_is_only_a_risk_if_it_replaces_agents() {
-        for (name, image, expected) in [(NAME, "a", true), (NAME, "b", false), ("web", "a", false)]
-        {
-            let template = |image| json!({"ContainerSpec": {"Image": image}});
-            let spec =
-                json!({"Name": name, "Mode": {"Global": {}}, "TaskTemplate": template(image)});
-            let task = json!({
-                "NodeID": "n", "DesiredState": "running", "Status": {"State": "running"},
-                "Spec": template("a"),
-            });
-            let service = Workload {
-                service: from_value(json!({"Spec": spec})).unwrap(),
-                history: vec![from_value(task).unwrap()],
-                ..Workload::default()
-            };
-            assert_eq!(only_renews_keepers(&service), expected, "{name} {image}");
         }
     }
 
@@ -248,7 +194,7 @@ mod tests {
             };
             let survey = Survey {
                 found: Vec::from_iter(has_files.then(|| (Node::default(), found))),
-                missed: Vec::new(),
+                ..Survey::default()
             };
             let risks = of_history(&service, &survey, method, limit);
             assert!(

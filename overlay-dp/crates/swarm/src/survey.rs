@@ -1,11 +1,12 @@
-//! Asks the nodes for what Swarm doesn't know: their plain containers, and which of them has a service's data.
+//! Asks the nodes for what Swarm doesn't know: their plain containers, and which of them has a service's data or image.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
 use overlay_docker::replacement::Workload;
 use overlay_docker_api::Node;
+use tokio::time::timeout;
 
 use crate::REACTION_TIMEOUT;
 use crate::dispatch::nodes::Nodes;
@@ -14,6 +15,8 @@ use crate::work::{Findings, Work};
 
 /// How long a broken node may delay the way back while a service is down.
 const EMERGENCY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a registry may take to say whether it has an image.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes' responses.
 #[derive(Default)]
@@ -22,6 +25,8 @@ pub struct Survey {
     pub found: Vec<(Node, Findings)>,
     /// The others, each with the reason.
     pub missed: Vec<(Node, String)>,
+    /// The images that only one node has, and no registry that can be asked without a login.
+    pub local_images: BTreeSet<String>,
 }
 
 impl Survey {
@@ -36,14 +41,14 @@ impl Survey {
         let is_searchable = |service: &&Workload| {
             service.awaits_node_with_data()
                 && service
-                    .data_mounts()
-                    .all(|mount| !mount.source.is_empty() && !mount.source.contains("{{"))
+                    .local_mounts()
+                    .all(|mount| !mount.source.contains("{{"))
         };
         let searched = services.iter().filter(is_searchable);
         let mounts = BTreeMap::from_iter(searched.map(|service| {
             (
                 service.name().to_owned(),
-                service.data_mounts().cloned().collect(),
+                service.local_mounts().cloned().collect(),
             )
         }));
         // It is worth waiting for a node that may have a service's data.
@@ -54,11 +59,17 @@ impl Survey {
         } else {
             REACTION_TIMEOUT
         };
+        let unresolved = services
+            .iter()
+            .filter(|service| service.may_have_local_image());
+        let images = BTreeSet::from_iter(unresolved.map(|service| image_of(service).clone()));
+        let work = Work::Survey {
+            networks,
+            mounts,
+            images: images.clone(),
+        };
         let linux = asked.filter(|node| node.is_linux);
-        for (node, result) in nodes
-            .run(&Work::Survey { networks, mounts }, linux, limit)
-            .await?
-        {
+        for (node, result) in nodes.run(&work, linux, limit).await? {
             let node = node.clone();
             match result {
                 Ok(Some(findings)) => survey.found.push((node, findings)),
@@ -69,18 +80,41 @@ impl Survey {
                 Err(error) => survey.missed.push((node, format!("{error:#}"))),
             }
         }
+        let is_rare = |image: &String| {
+            let holders = survey
+                .found
+                .iter()
+                .filter(|(_, found)| found.images.contains(image));
+            holders.count() == 1 && survey.found.len() + survey.missed.len() > 1
+        };
+        let lookups = images.into_iter().filter(is_rare).map(async |image| {
+            let digest = timeout(REGISTRY_TIMEOUT, nodes.client.registry_digest(&image)).await;
+            (!matches!(digest, Ok(Ok(Some(_))))).then_some(image)
+        });
+        survey.local_images = futures_util::future::join_all(lookups)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
         Ok(survey)
     }
 
-    /// Tells the services what the nodes have found in their volumes.
+    /// Tells the services what the nodes have found.
     pub fn add_to(&self, services: &mut [Workload]) {
         for service in services {
             let found = self.found.iter();
-            service.survey = found
+            service.survey.changes = found
                 .filter_map(|(node, findings)| {
                     Some((node.id.clone(), *findings.data.get(service.name())?))
                 })
                 .collect();
+            let mut remote = self
+                .found
+                .iter()
+                .filter_map(|(_, found)| found.remote_mounts.get(service.name()));
+            let first = remote.next().cloned().unwrap_or_default();
+            service.survey.remote_mounts = remote.fold(first, |common, own| &common & own);
+            service.survey.is_image_local = self.local_images.contains(image_of(service));
         }
     }
 
@@ -90,4 +124,8 @@ impl Survey {
         found
             .flat_map(|(node, findings)| findings.containers.iter().map(move |plain| (node, plain)))
     }
+}
+
+fn image_of(service: &Workload) -> &String {
+    &service.spec().task_template.container_spec.image
 }

@@ -80,7 +80,12 @@ pub async fn remove_service(client: &Client, name: &str) -> Result<()> {
 /// Creates a service in place of an earlier one with its name, and returns its id.
 pub async fn replace_service(client: &Client, spec: &ServiceSpec) -> Result<String> {
     remove_service(client, &spec.name).await?;
-    let created = client.create_service(spec).await;
+    let mut created = client.create_service(spec).await;
+    // A request that has failed in an election may have taken effect, and then stands in the way of its repetition.
+    if created.is_err() && client.service(&spec.name).await?.is_some() {
+        remove_service(client, &spec.name).await?;
+        created = client.create_service(spec).await;
+    }
     created.context("Swarm refuses our service, which needs Docker 20.10 or later")
 }
 

@@ -308,8 +308,8 @@ codes! {
         "A migration or a restart of a service is not complete."
         "repeat its command";
     TasksReplaced "tasks-replaced" Warning "docker" Agent []
-        "A service's tasks are being replaced."
-        "wait until all run";
+        "An earlier release has begun to restart a service."
+        "if that lasts, restart it again";
     SwarmDiffers "swarm-differs" Fault "docker" Verify [DockerSilent]
         "The cluster's services or networks differ from Swarm's."
         "see the agent's log on a manager";

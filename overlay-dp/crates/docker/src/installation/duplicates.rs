@@ -33,8 +33,7 @@ pub async fn describe_duplicates(client: &Client) -> Result<Vec<String>> {
     Ok(find(&workloads, &nodes).map(describe).collect())
 }
 
-/// Begins to restart those services where that is safe, and returns a message for each. The managers' agents
-/// complete the restarts.
+/// Begins to restart those services where that is safe, and returns a message for each.
 ///
 /// # Errors
 /// Fails unless this node is a manager.
@@ -42,7 +41,7 @@ pub async fn replace_duplicate_tasks(client: &Client, socket: &Path) -> Result<V
     let ((workloads, nodes), mut messages) = (read(client).await?, Vec::new());
     for workload in find(&workloads, &nodes) {
         let name = workload.name();
-        if Saved::of(workload.spec()).is_none() && restart_refusal(workload, &nodes).is_none() {
+        if !is_being_replaced(workload) && restart_refusal(workload, &nodes).is_none() {
             if let Err(refusal) = begin_restart(socket, name).await {
                 messages.push(format!("Swarm has assigned an address of {name} twice, and its tasks are not replaced: {refusal:#}"));
                 continue;
@@ -72,9 +71,14 @@ async fn begin_restart(socket: &Path, name: &str) -> Result<()> {
     Ok(())
 }
 
+fn is_being_replaced(workload: &Workload) -> bool {
+    Saved::of(workload.spec()).is_some() || workload.is_restarting()
+}
+
 /// Why a restart needs an operator.
 fn restart_refusal(workload: &Workload, nodes: &[Node]) -> Option<String> {
     match review_restart(workload, nodes) {
+        _ if workload.is_restarting() => None,
         Ok(risks) => risks.into_iter().next().map(|risk| risk.text),
         Err(obstacle) => Some(obstacle.to_string()),
     }
@@ -97,7 +101,7 @@ fn find<'a>(
     let mut running = Vec::new();
     for workload in workloads {
         let stake = (
-            Saved::of(workload.spec()).is_none(),
+            !is_being_replaced(workload),
             restart_refusal(workload, nodes).is_some(),
             workload.data_mounts().next().is_some(),
         );

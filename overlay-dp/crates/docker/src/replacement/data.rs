@@ -4,15 +4,26 @@
 //! pushes the last one that ran out of Swarm's history. Then only the volumes' contents tell.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use overlay_docker_api::{Mount, Node, ServiceSpec, ServiceTask, TaskState};
+use overlay_docker_api::{Mount, Node, ServiceTask, TaskState};
 
-use super::{Homes, Method, Workload};
+use super::Workload;
 
-/// By the id of each node that was asked: the last change of the service's data there, or `None` if it has none.
-pub type DataSurvey = BTreeMap<String, Option<SystemTime>>;
+/// The id of the node to which each slot's task must return.
+pub type Homes = BTreeMap<u64, String>;
+
+/// What the nodes have found out about a service.
+#[derive(Clone, Debug, Default)]
+pub struct Surveyed {
+    /// By the id of each node that was asked: the last change of the service's data there, or `None` if it has none.
+    pub changes: BTreeMap<String, Option<SystemTime>>,
+    /// The targets of the mounts that lead to a network file system in all its tasks.
+    pub remote_mounts: BTreeSet<String>,
+    /// Whether only one node has its image, and no registry.
+    pub is_image_local: bool,
+}
 
 /// Where a service's next tasks must run.
 #[derive(Debug, Default, PartialEq)]
@@ -29,31 +40,55 @@ impl Workload {
         self.mounts().filter(|mount| mount.stores_data())
     }
 
+    /// Those of them that the next task only finds again on the same node.
+    pub fn local_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.data_mounts().filter(|mount| {
+            !mount.is_per_task()
+                && !mount.is_remote()
+                && !self.survey.remote_mounts.contains(&mount.target)
+        })
+    }
+
+    /// Whether its tasks can use Docker's API on their nodes, and so delete images, volumes and networks.
+    pub fn has_dockers_socket(&self) -> bool {
+        self.mounts().any(|mount| {
+            let source = mount.source.trim_end_matches('/');
+            source.ends_with("/docker.sock") || ["/run", "/var/run"].contains(&source)
+        })
+    }
+
     /// Whether Swarm is about to choose a node for a task that needs its data.
     pub fn awaits_node_with_data(&self) -> bool {
         self.spec().replicas().is_some()
             && self.lacks_tasks()
-            && self.data_mounts().next().is_some()
+            && self.local_mounts().next().is_some()
     }
 
-    /// Whether its tasks have volumes or bind mounts, whose contents another node may lack.
-    pub fn has_local_mounts(&self) -> bool {
-        self.mounts().any(Mount::is_local)
+    /// Whether it is replicated, and its image has no digest from a registry.
+    pub fn may_have_local_image(&self) -> bool {
+        self.spec().replicas().is_some()
+            && !self.spec().task_template.container_spec.image.contains('@')
+    }
+
+    /// Whether another node would lack the data or the image of a task.
+    pub(super) fn needs_its_nodes(&self) -> bool {
+        (self.local_mounts().next().is_some() || self.survey.is_image_local) && !self.has_finished()
     }
 
     /// Where the next tasks must run. Those of a global service stay on their nodes anyway.
     pub fn data_location(&self, all: &[Node]) -> DataLocation {
         let mut location = DataLocation::default();
-        if !self.awaits_node_with_data() {
-            if self.has_local_mounts() {
-                location.homes = self.running_slots();
-            }
+        if !self.needs_its_nodes() {
+            return location;
+        } else if !self.awaits_node_with_data() {
+            location.homes = self.running_slots();
             return location;
         }
-        let constraints = self.spec().task_template.constraints();
+        let spec = self.intended_spec();
+        let constraints = spec.task_template.constraints();
         let candidates = Vec::from_iter(all.iter().filter(|node| node.may_meet(constraints)));
         let has_data = |task: &&ServiceTask| {
-            let is_empty = self.survey.get(&task.node_id) == Some(&None);
+            let is_empty = self.survey.changes.get(&task.node_id) == Some(&None);
             (task.is_running() || may_have_run(task) && !is_empty)
                 && candidates.iter().any(|node| node.id == task.node_id)
         };
@@ -69,7 +104,7 @@ impl Workload {
                 .iter()
                 .filter(|node| location.homes.values().all(|home| *home != node.id));
             let mut others = Vec::from_iter(
-                others.filter_map(|node| Some(((*self.survey.get(&node.id)?)?, &node.id))),
+                others.filter_map(|node| Some(((*self.survey.changes.get(&node.id)?)?, &node.id))),
             );
             others.sort_by_key(|(changed, _)| Reverse(*changed));
             // The files don't tell which of several slots has written them.
@@ -77,7 +112,7 @@ impl Workload {
                 || !others.is_empty() && unknown.len() > 1
                 || candidates
                     .iter()
-                    .any(|node| !self.survey.contains_key(&node.id));
+                    .any(|node| !self.survey.changes.contains_key(&node.id));
             location.homes.extend(
                 unknown
                     .into_iter()
@@ -87,30 +122,8 @@ impl Workload {
         location
     }
 
-    /// Whether a replacement pauses nodes to steer its tasks.
-    pub fn pauses_nodes(&self, nodes: &[Node], method: Method) -> bool {
-        let homes = self.homes(nodes, method);
-        !homes.is_empty() && !is_pinned(self.spec(), &homes, nodes)
-    }
-
-    /// The slots whose tasks must be steered, each with its node.
-    pub(super) fn homes(&self, nodes: &[Node], method: Method) -> Homes {
-        let mut homes = Homes::new();
-        if method == Method::Pause {
-            homes = self.running_slots();
-        }
-        if !self.has_finished() {
-            homes.append(&mut self.data_location(nodes).homes);
-        }
-        // Each turn renews the restart attempts, which a task may need while it waits for other services.
-        let needs_attempts = method == Method::Pause && self.has_limited_restarts();
-        if is_pinned(self.spec(), &homes, nodes) && !needs_attempts {
-            homes.clear();
-        }
-        homes
-    }
-
-    fn running_slots(&self) -> Homes {
+    /// The node of each replica that runs.
+    pub fn running_slots(&self) -> Homes {
         let replicas = self
             .running_tasks()
             .filter(|_| self.spec().replicas().is_some());
@@ -128,13 +141,4 @@ impl Workload {
 fn may_have_run(task: &ServiceTask) -> bool {
     task.status.message == "started"
         || matches!(task.status.state, TaskState::Complete | TaskState::Shutdown)
-}
-
-/// Whether the service's constraints leave Swarm no other choice than the homes.
-pub(super) fn is_pinned(spec: &ServiceSpec, homes: &Homes, nodes: &[Node]) -> bool {
-    let constraints = spec.task_template.constraints();
-    let mut candidates = nodes
-        .iter()
-        .filter(|node| node.is_active && node.may_meet(constraints));
-    candidates.all(|node| homes.values().all(|home| *home == node.id))
 }

@@ -1,21 +1,17 @@
 //! Keeps the tasks of a finished service from running again.
 //!
 //! Swarm runs a slot again if its latest task differs from the service in more than the placement. So each slot needs a
-//! task with the new networks that has ended without running. That task first waits behind a *gate*: a constraint for a
-//! node label that no node has.
-//!
-//! - For a replica, the node gets a container with the task's name that has exited with status 0. When the gate opens,
-//!   Docker takes that container for the task's own, and reports the task as complete.
-//! - A global service gets placeholders when the gate opens, and Swarm rejects them when it closes. That only ends
-//!   the matter with the restart condition `none`.
+//! task with the new networks that has ended without running. That task first waits behind a *gate*: its network has no
+//! addresses yet. Meanwhile its node gets a *stand-in*, a container with the task's name that has exited with status 0.
+//! When the gate opens, Docker takes that container for the task's own, and reports the task as complete.
 
 use anyhow::Result;
-use overlay_docker_api::{Node, ServiceTask, TaskState};
+use overlay_docker_api::{Node, ServiceSpec, ServiceTask, TaskState};
 
-use super::saved::{Draft, Hold, NO_NODE, Pace, Revision};
+use super::saved::{Draft, Hold, NO_NODE, Pace, add_constraint, is_placeholder};
 use super::{Saved, Update, Workload};
 
-/// The gate of a finished service.
+/// A finished service that has yet to pass its gate.
 pub struct Gate<'w> {
     /// The service.
     pub workload: &'w Workload,
@@ -28,110 +24,90 @@ impl Workload {
         Saved::of(self.spec()).is_some_and(|saved| saved.finished.is_some())
     }
 
-    /// Whether a [`Gate`] can leave a finished service exactly as it was.
+    /// Whether a [`Gate`] can leave a finished service exactly as it was. Stand-ins need our image.
     pub fn can_stay_finished(&self, has_image: bool) -> bool {
-        match self.spec().replicas() {
-            Some(_) => has_image,
-            None => self.is_periodic() && !self.spec().is_job(),
-        }
+        has_image && !self.spec().is_job()
+    }
+
+    /// Whether a task has the service's present networks, and is more than a placeholder.
+    pub fn is_latest(&self, task: &ServiceTask) -> bool {
+        task.spec.networks == self.spec().task_template.networks && !is_placeholder(&task.spec)
+    }
+
+    /// Whether a task that was created behind a gate has yet to end.
+    pub fn is_passing_gate(&self) -> bool {
+        let is_next_run =
+            |task: &ServiceTask| self.has_long_delay() && task.desired_state == TaskState::Ready;
+        let mut tasks = self.current_tasks();
+        self.is_held_as_finished() && tasks.any(|task| self.is_latest(task) && !is_next_run(task))
+    }
+
+    /// Whether the service can get its own spec back without running again.
+    fn stays_finished(&self) -> bool {
+        let is_final = |task: &ServiceTask| {
+            let has_ended = task.status.state == TaskState::Complete
+                || self.never_restarts() && task.has_ended();
+            has_ended && task.is_stopping()
+                || self.has_long_delay() && task.desired_state == TaskState::Ready
+        };
+        let mut latest = self.slots().map(|slot| slot[0]);
+        !self.spec().is_job()
+            && !is_placeholder(&self.spec().task_template)
+            && latest.all(|task| {
+                // A global service gets no new task on a node that takes none.
+                task.slot == 0 && !self.is_latest(task)
+                    || !task.node_id.is_empty() && is_final(task)
+            })
     }
 }
 
 impl<'w> Gate<'w> {
-    /// Returns `None` unless the service is held as finished.
+    /// Returns `None` unless the service is held as finished, and no scheduler has asked for another run since.
     pub fn of(workload: &'w Workload) -> Option<Self> {
-        let draft = Draft::of(workload.spec()).filter(|draft| draft.saved.finished.is_some())?;
-        Some(Self { workload, draft })
+        let draft = Draft::of(workload.spec())?;
+        (draft.saved.finished == Some(draft.run_mark())).then_some(Self { workload, draft })
     }
 
-    /// The key of the node label that opens the gate.
-    pub fn label_key(&self) -> String {
-        label_key(self.workload)
-    }
-
-    /// That label's value. There is none once the service is parked.
-    pub fn label_value(&self) -> Option<&str> {
-        Some(
-            self.draft
-                .saved
-                .hold
-                .constraints
-                .first()?
-                .split_once("==")?
-                .1,
-        )
-    }
-
-    /// The nodes on which the service's tasks could run. Those on which they have run come first.
+    /// The connected nodes on which its tasks could run. Those on which they have run come first.
     pub fn candidates<'n>(&self, nodes: &'n [Node]) -> Vec<&'n Node> {
-        let constraints = self.draft.spec.task_template.constraints();
-        let mut nodes = Vec::from_iter(
-            nodes
-                .iter()
-                .filter(|node| node.is_active && node.is_ready && node.may_meet(constraints)),
-        );
-        let history = &self.workload.history;
+        let (mut nodes, history) = (self.workload.candidates(nodes), &self.workload.history);
+        nodes.retain(|node| node.is_ready);
         nodes.sort_by_key(|node| {
-            history
-                .iter()
-                .position(|task| task.node_id == node.id)
-                .unwrap_or(usize::MAX)
+            let age = history.iter().position(|task| task.node_id == node.id);
+            age.unwrap_or(usize::MAX)
         });
         nodes
     }
 
-    /// Whether each slot has a task for the service's present spec, or needs none.
-    pub fn has_all_tasks(&self, nodes: &[Node]) -> bool {
-        let template = &self.workload.spec().task_template;
-        self.latest_tasks(nodes).all(|task| {
-            self.has_ended_for_good(task)
-                || self.is_current(task) && task.spec.constraints() == template.constraints()
-        })
-    }
-
-    /// Whether the service can get its own spec back: no finished task would run again, unless a scheduler has asked for that.
-    pub fn is_passed(&self, nodes: &[Node]) -> bool {
-        self.draft.saved.finished != Some(self.draft.run_mark())
-            || !self.workload.spec().is_job()
-                && self
-                    .latest_tasks(nodes)
-                    .all(|task| self.has_ended_for_good(task))
-    }
-
-    /// The update that gives the service a new gate, with new tasks behind it.
+    /// The update that creates the tasks behind the gate, which `change` must lead to. Replicas will go to `node`.
     ///
     /// # Errors
     /// Fails if the label can't be written.
-    pub fn renew(mut self) -> Result<Update<'w>> {
-        self.draft.hold_finished(self.workload);
+    pub fn enter(mut self, node: &Node, change: impl Fn(&mut ServiceSpec)) -> Result<Update<'w>> {
+        let Draft { spec, saved } = &mut self.draft;
+        change(spec);
+        (saved.stopped, saved.pace) = (None, Pace::All);
+        saved.hold = match spec.replicas() {
+            Some(_) => Hold::by_constraint(&format!("node.id=={}", node.id)),
+            None => Hold::default(),
+        };
         self.draft.into_update(self.workload)
     }
 
-    /// The update that keeps the successor of a rejected replica from passing the open gate.
+    /// The update that replaces these tasks with placeholders. Returns `None` once that is done.
     ///
     /// # Errors
     /// Fails if the label can't be written.
-    pub fn park(mut self) -> Result<Update<'w>> {
-        self.draft.saved.hold = Hold::PARKED;
-        self.draft.into_update(self.workload)
-    }
-
-    fn latest_tasks(&self, nodes: &[Node]) -> impl Iterator<Item = &ServiceTask> {
-        let candidates = self.candidates(nodes);
-        let latest = self.workload.slots().map(|slot| slot[0]);
-        latest.filter(move |task| {
-            task.slot > 0 || candidates.iter().any(|node| node.id == task.node_id)
-        })
-    }
-
-    fn is_current(&self, task: &ServiceTask) -> bool {
-        Revision::of(&task.spec) == Revision::of(&self.draft.spec.task_template)
-    }
-
-    fn has_ended_for_good(&self, task: &ServiceTask) -> bool {
-        let is_final = task.status.state == TaskState::Complete
-            || self.workload.is_periodic() && task.has_ended();
-        is_final && task.is_stopping() && !task.node_id.is_empty() && self.is_current(task)
+    pub fn withdraw(mut self) -> Result<Option<Update<'w>>> {
+        self.draft.hold_finished();
+        let workload = self.workload;
+        let is_done = is_placeholder(&workload.spec().task_template)
+            && workload
+                .current_tasks()
+                .all(|task| is_placeholder(&task.spec));
+        (!is_done)
+            .then(|| self.draft.into_update(workload))
+            .transpose()
     }
 }
 
@@ -140,38 +116,22 @@ impl Draft {
         self.saved.finished = self.saved.finished.or(Some(self.run_mark()));
     }
 
-    /// Puts the service behind a gate. Its value is new, so a label that a killed command has left doesn't open it.
-    pub(super) fn hold_finished(&mut self, workload: &Workload) {
+    pub(super) fn hold_finished(&mut self) {
         self.mark_finished();
-        let (key, value) = (label_key(workload), workload.service.version.index);
-        self.saved.hold = Hold::by_constraint(&format!("node.labels.{key}=={value}"));
-        self.saved.hold.is_parked = self.spec.mode.global.is_some();
-        (self.saved.pace, self.saved.next) = (Pace::All, None);
+        (self.saved.hold, self.saved.pace) = (Hold::by_constraint(NO_NODE), Pace::All);
     }
 
     /// The last update of a finished service. Unless it has passed its gate, it stays stopped.
-    pub(super) fn release_finished<'w>(self, workload: &'w Workload, nodes: &[Node]) -> Update<'w> {
-        let gate = Gate {
-            workload,
-            draft: self,
-        };
-        let (is_passed, mut draft) = (gate.is_passed(nodes), gate.draft);
-        let mut constraints = Vec::new();
-        if is_passed {
-            return draft.into_last_update(workload, &constraints);
+    pub(super) fn release_finished(mut self, workload: &Workload) -> Update<'_> {
+        if self.saved.finished != Some(self.run_mark()) || workload.stays_finished() {
+            return self.into_last_update(workload);
         }
         if workload.is_scaled_by_scheduler() {
-            draft.spec.set_replicas(0);
-        } else if !draft
-            .spec
-            .task_template
-            .constraints()
-            .iter()
-            .any(|text| text == NO_NODE)
-        {
-            constraints.push(NO_NODE.to_owned());
+            self.spec.set_replicas(0);
+        } else if !workload.has_long_delay() && !is_placeholder(&self.spec.task_template) {
+            add_constraint(&mut self.spec, NO_NODE);
         }
-        let mut update = draft.into_last_update(workload, &constraints);
+        let mut update = self.into_last_update(workload);
         update.warning = Some(workload.describe_lasting_stop());
         update
     }
@@ -179,8 +139,4 @@ impl Draft {
     fn run_mark(&self) -> (u64, Option<usize>) {
         (self.spec.task_template.force_update, self.spec.replicas())
     }
-}
-
-fn label_key(workload: &Workload) -> String {
-    format!("overlay-dp-gate-{}", workload.service.id)
 }

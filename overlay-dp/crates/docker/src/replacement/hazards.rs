@@ -8,8 +8,8 @@ use overlay_docker_api::{Node, ServiceTask, TaskState};
 use super::saved::{NO_NODE, is_placeholder};
 use super::{Saved, Workload};
 
-/// The longest grace period for which nodes may stay paused without consent.
-const MAX_PAUSED_GRACE: Duration = Duration::from_secs(15);
+/// The restart delay from which a task that exits with status 0 counts as periodic, and not as failing.
+const MIN_PERIOD: Duration = Duration::from_secs(30);
 
 /// How tasks are replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,9 +36,30 @@ pub(super) enum OneShot {
 }
 
 impl Workload {
-    /// Whether Swarm never restarts its tasks. Schedulers run such a service by giving it a replica.
+    /// Whether it runs from time to time: when a scheduler gives it a replica, or after a long restart delay.
     pub fn is_periodic(&self) -> bool {
+        self.never_restarts() || self.is_between_runs()
+    }
+
+    pub(super) fn never_restarts(&self) -> bool {
         self.spec().task_template.restart_condition() == "none"
+    }
+
+    /// Whether Swarm runs a task again that has exited with status 0, but not soon.
+    pub fn has_long_delay(&self) -> bool {
+        let template = &self.spec().task_template;
+        template.restart_condition() == "any" && template.restart_delay() >= MIN_PERIOD
+    }
+
+    /// Whether all its tasks wait for the end of such a delay. Swarm may have forgotten how the previous ones have ended.
+    fn is_between_runs(&self) -> bool {
+        let is_waiting = |slot: Vec<&ServiceTask>| {
+            slot[0].desired_state == TaskState::Ready
+                && slot
+                    .get(1)
+                    .is_none_or(|last| last.status.state == TaskState::Complete)
+        };
+        self.has_long_delay() && !self.history.is_empty() && self.slots().all(is_waiting)
     }
 
     /// Whether it lacks tasks only because they have done their work.
@@ -64,7 +85,10 @@ impl Workload {
                 self.name()
             ));
         }
-        let is_tied = self.spec().replicas().is_none() || self.has_local_mounts();
+        let is_tied = self.spec().replicas().is_none()
+            || self.needs_its_nodes()
+            || self.candidates(nodes).is_empty()
+            || self.spare_places(nodes).is_some_and(isize::is_negative);
         let has_task = |node: &Node| self.running_tasks().any(|task| task.node_id == node.id);
         let node = nodes
             .iter()
@@ -78,43 +102,26 @@ impl Workload {
         ))
     }
 
-    /// What a replacement may cost, unless the operator prevents it.
-    pub fn risks(&self, nodes: &[Node], method: Method) -> Vec<Risk> {
-        let (name, mut risks) = (self.name(), Vec::new());
-        match self.one_shot() {
-            OneShot::Finished => return risks,
-            OneShot::No => {}
-            _ if self.spec().is_job() => {}
-            OneShot::Running | OneShot::Partly => {
-                risks.push(RiskKind::RepeatedTasks.risk(self.describe_repetition()))
-            }
-        }
-        if !self.is_periodic() && self.data_location(nodes).is_guess {
-            risks.push(RiskKind::DataLoss.risk(format!(
-                "service '{name}' lacks tasks, and it is not certain which node has its data: if the \
-                 plan doesn't keep it there, run 'docker service update -d --constraint-add \
-                 node.hostname==NODE {name}'"
-            )));
-        }
-        let grace = self.grace_period();
-        if method != Method::Pause
-            && grace > MAX_PAUSED_GRACE
-            && self.holds_resources()
-            && self.pauses_nodes(nodes, method)
-        {
-            risks.push(RiskKind::OtherServices.risk(format!(
-                "the other nodes may take no new tasks for {} s, until a task of service '{name}' has \
-                 freed its port or reservation: in the stack file, constrain it to its node, or \
-                 shorten its stop_grace_period{}",
-                grace.as_secs(),
-                if method == Method::Rolling { "; or use --pause" } else { "" }
-            )));
-        }
-        risks
+    /// The risk that a task which should run only once is interrupted or repeated.
+    pub fn repetition(&self) -> Option<Risk> {
+        let is_repeated = matches!(self.one_shot(), OneShot::Running | OneShot::Partly);
+        (is_repeated && !self.spec().is_job())
+            .then(|| RiskKind::RepeatedTasks.risk(self.describe_repetition()))
+    }
+
+    /// The risk that a task starts on a node without its data or image.
+    pub fn missing_pin(&self, nodes: &[Node]) -> Option<Risk> {
+        Some(RiskKind::UnpinnedData.risk(self.describe_missing_pin(nodes)?))
     }
 
     /// Says what becomes of a finished service that can't be left as it was.
     pub fn describe_lasting_stop(&self) -> String {
+        if self.has_long_delay() {
+            return format!(
+                "service '{}' runs once before its restart delay has ended",
+                self.name()
+            );
+        }
         let means = if self.is_scaled_by_scheduler() {
             "is scaled to 0".to_owned()
         } else {
@@ -129,19 +136,35 @@ impl Workload {
 
     /// Whether a scheduler would give it a replica again.
     pub(super) fn is_scaled_by_scheduler(&self) -> bool {
-        self.is_periodic() && self.spec().replicas().is_some()
+        self.never_restarts() && self.spec().replicas().is_some()
+    }
+
+    /// Whether Swarm has given up the user's last update, and tasks of the previous release still run.
+    pub fn has_failed_release(&self) -> bool {
+        let wanted = &self.spec().task_template.container_spec;
+        self.service.update_status.is_paused()
+            && self
+                .running_tasks()
+                .any(|task| task.spec.container_spec != *wanted)
     }
 
     /// Describes a failing service, from which an update would take its last tasks.
     pub fn failure(&self) -> Option<String> {
         let (name, status) = (self.name(), &self.service.update_status);
-        let wanted = &self.spec().task_template.container_spec;
-        if status.is_paused()
-            && self
-                .running_tasks()
-                .any(|task| task.spec.container_spec != *wanted)
-        {
+        if self.has_failed_release() {
             return Some(format!("the last update of service '{name}' has failed"));
+        }
+        // A task that waits for its predecessor's place is not yet meant to run.
+        let is_stalled = |task: &&ServiceTask| {
+            task.desired_state == TaskState::Running && !task.status.err.is_empty()
+        };
+        if let Some(task) = self.unplaced_tasks().find(is_stalled)
+            && self.is_being_released()
+        {
+            let cause = &task.status.err;
+            return Some(format!(
+                "the update of service '{name}' is stalled ({cause})"
+            ));
         }
         let is_server = self.one_shot() == OneShot::No && !self.is_held_as_finished();
         (self.lacks_tasks() && !status.is_running() && is_server).then(|| {
@@ -170,6 +193,7 @@ impl Workload {
             // An earlier migration has left it stopped.
             _ if Saved::of(spec).is_none() && is_placeholder(template) => OneShot::Finished,
             (_, Some(0)) => OneShot::No,
+            _ if self.is_between_runs() => OneShot::Finished,
             _ if is_placeholder(template) && self.is_stopped() => OneShot::No,
             ("none", replicas) => {
                 // Swarm creates the task a moment after a scheduler's update.

@@ -2,18 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use overlay_docker_api::{Mount, ServiceTask, TaskState};
+use overlay_docker_api::{Mount, Node, ServiceTask, TaskState};
 use serde_json::{from_value, json};
 
-use super::restart::{first_step, next_step};
 use super::*;
-
-mod steering;
-mod swarm;
 
 fn nodes() -> [Node; 3] {
     ["a", "b", "c"].map(|id| Node {
         id: id.to_owned(),
+        name: format!("node-{id}"),
         is_active: true,
         is_ready: true,
         ..Node::default()
@@ -42,71 +39,277 @@ fn database() -> Workload {
     }
 }
 
-/// Takes one step of a restart, as a manager that knows nothing else. Returns false if there is no update.
-fn advance(
-    db: &mut Workload,
-    step: for<'w> fn(&'w Workload, &[Node]) -> Result<Step<'w>>,
-) -> Result<bool> {
-    let Step::Update(update) = step(db, &nodes())? else {
-        return Ok(false);
+/// The database with a replica on each of these nodes.
+fn store(homes: &[&str]) -> Workload {
+    let mut store = database();
+    store.service.spec.set_replicas(homes.len());
+    let replica = |(slot, node): (u64, &&str)| ServiceTask {
+        slot,
+        ..task(node, "running", "started")
     };
-    let spec = update.spec().clone();
-    db.service.previous_spec = std::mem::replace(&mut db.service.spec, spec);
-    db.service.update_status.state.clear();
-    Ok(true)
+    store.history = (1..).zip(homes).map(replica).collect();
+    store
 }
 
-/// The database with a constraint for its node, which makes its restart an ordinary update.
-fn pinned() -> Workload {
-    let mut db = database();
-    db.service.spec.task_template.placement =
-        from_value(json!({"Constraints": ["node.id==b"]})).unwrap();
-    db
-}
-
-/// That database after the update that replaces its task.
-fn restarting() -> Workload {
-    let mut db = pinned();
-    assert!(advance(&mut db, first_step).unwrap() && advance(&mut db, next_step).unwrap());
-    db
-}
-
-#[test]
-fn a_restart_lasts_until_the_successor_runs() {
-    let mut db = restarting();
-    for (spec, counter) in [(&db.service.previous_spec, 0), (db.spec(), 1)] {
-        assert_eq!(spec.task_template.constraints(), ["node.id==b"]);
-        assert_eq!(spec.task_template.force_update, counter);
+/// Stops or starts a service, and returns its spec.
+fn set_stopped(workload: &mut Workload, stopped: Option<usize>) -> ServiceSpec {
+    let replacement = Replacement {
+        network: "net",
+        may_repeat: false,
+        insists: false,
+        had_finished: false,
+    };
+    while let Step::Update(update) = replacement
+        .replace_tasks(workload, |_, saved| saved.stopped = stopped)
+        .unwrap()
+    {
+        workload.service.spec = update.spec().clone();
     }
-    assert!(!advance(&mut db, next_step).unwrap());
-    db.history[0].spec.force_update = 1;
-    db.history[0].status.state = TaskState::Starting;
-    assert!(!advance(&mut db, next_step).unwrap());
-    db.history[0].status.state = TaskState::Running;
-    assert_eq!(
-        [(); 3].map(|()| advance(&mut db, next_step).unwrap()),
-        [true, true, false]
+    workload.spec().clone()
+}
+
+#[test]
+fn the_printed_placement_pins_a_service() {
+    for (homes, parallelism, options, lines) in [
+        (
+            &["b"][..],
+            1,
+            "--constraint-add node.hostname==node-b",
+            json!({"Constraints": ["node.hostname==node-b"]}),
+        ),
+        (
+            &["b", "b"],
+            0,
+            "--constraint-add node.hostname==node-b",
+            json!({"Constraints": ["node.hostname==node-b"]}),
+        ),
+        (
+            &["a", "b", "c"],
+            1,
+            "--replicas-max-per-node 1",
+            json!({"MaxReplicas": 1}),
+        ),
+        (
+            &["a", "b", "a", "b"],
+            2,
+            "--constraint-add 'node.hostname!=node-c' --replicas-max-per-node 2 --update-parallelism 1",
+            json!({"Constraints": ["node.hostname!=node-c"], "MaxReplicas": 2}),
+        ),
+    ] {
+        let mut store = store(homes);
+        store.service.spec.update_config = from_value(json!({"Parallelism": parallelism})).unwrap();
+        let text = store.missing_pin(&nodes()).unwrap().text;
+        assert!(
+            text.contains(&format!("run 'docker service update -d {options} db'")),
+            "{text}"
+        );
+        let spec = &mut store.service.spec;
+        spec.task_template.placement = from_value(lines).unwrap();
+        if options.contains("parallelism") {
+            assert!(!store.is_pinned(&nodes()));
+            store.service.spec.update_config = None;
+        }
+        assert_eq!(store.missing_pin(&nodes()), None, "{homes:?}");
+        assert_eq!(
+            store.must_move_one_by_one(&nodes()),
+            options.contains("max")
+        );
+    }
+}
+
+#[test]
+fn uneven_replicas_have_no_pin_and_a_single_node_needs_none() {
+    let mut uneven = store(&["a", "a", "b"]);
+    uneven.service.spec.task_template.placement =
+        from_value(json!({"Constraints": ["node.id!=c"], "MaxReplicas": 2})).unwrap();
+    let text = uneven.missing_pin(&nodes()).unwrap().text;
+    assert!(text.contains("one service for each node"), "{text}");
+    assert_eq!(store(&["a", "a"]).missing_pin(&nodes()[..1]), None);
+}
+
+#[test]
+fn a_hostname_that_two_nodes_have_pins_nothing() {
+    let mut all = nodes();
+    all[0].name = "NODE-B".to_owned();
+    let text = database().missing_pin(&all).unwrap().text;
+    assert!(
+        text.ends_with(r#"{placement: {constraints: ["node.id==b"]}}"#),
+        "{text}"
     );
-    let mut expected = pinned().service.spec;
+}
+
+#[test]
+fn only_local_data_or_a_local_image_needs_a_pin() {
+    let nfs = json!({"DriverConfig": {"Options": {"type": "nfs"}}});
+    for (mount, needs_pin) in [
+        (json!({"Type": "bind", "Source": "/srv"}), true),
+        (
+            json!({"Type": "volume", "Source": "rows-{{.Task.Slot}}"}),
+            true,
+        ),
+        (
+            json!({"Type": "bind", "Source": "/srv", "ReadOnly": true}),
+            false,
+        ),
+        (json!({"Type": "bind", "Source": "/run/docker.sock"}), false),
+        (
+            json!({"Type": "bind", "Source": "/mnt/share", "Target": "/shared"}),
+            false,
+        ),
+        (
+            json!({"Type": "volume", "Source": "rows", "VolumeOptions": nfs}),
+            false,
+        ),
+        (json!({"Type": "volume"}), false),
+        (json!({"Type": "tmpfs"}), false),
+    ] {
+        let mut db = database();
+        db.service.spec.task_template.container_spec.mounts =
+            vec![from_value(mount.clone()).unwrap()];
+        db.survey.remote_mounts.insert("/shared".to_owned());
+        assert_eq!(db.missing_pin(&nodes()).is_some(), needs_pin, "{mount}");
+        db.survey.is_image_local = true;
+        assert!(db.missing_pin(&nodes()).is_some(), "{mount}");
+    }
+}
+
+#[test]
+fn a_pin_that_fills_the_nodes_keeps_updates_possible() {
+    let mut store = store(&["a", "b", "c"]);
+    store.service.spec.update_config =
+        from_value(json!({"Parallelism": 2, "Order": "start-first"})).unwrap();
+    let text = store.missing_pin(&nodes()).unwrap().text;
+    let lines = "deploy: {placement: {max_replicas_per_node: 1}, update_config: {parallelism: 1, order: stop-first}}";
+    assert!(
+        text.contains(" --update-order stop-first db'") && text.ends_with(lines),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_new_slot_only_loses_data_if_each_slot_has_its_volume() {
+    let mut store = store(&["a", "b"]);
+    let homes = store.running_slots();
+    store.history[1].slot = 3;
+    assert_eq!(store.describe_lost_homes(&homes, &nodes()), None);
+    store.service.spec.task_template.container_spec.mounts[0].source =
+        "rows-{{.Task.Slot}}".to_owned();
+    let text = store.describe_lost_homes(&homes, &nodes()).unwrap();
+    assert!(text.contains("runs task 3 instead of task 2"), "{text}");
+}
+
+#[test]
+fn a_release_that_finds_no_node_is_a_failure() {
+    let mut db = database();
+    db.service.update_status.state = "updating".to_owned();
+    db.service.previous_spec.task_template.container_spec.image = "previous".to_owned();
+    db.history.insert(0, task("", "pending", ""));
+    db.history[0].status.err = "no suitable node".to_owned();
+    db.history[0].desired_state = TaskState::Ready;
+    assert_eq!(db.failure(), None);
+    db.history[0].desired_state = TaskState::Running;
+    assert!(
+        db.failure()
+            .unwrap()
+            .ends_with("is stalled (no suitable node)")
+    );
+}
+
+#[test]
+fn a_task_on_another_node_is_noticed() {
+    let (mut store, homes) = (store(&["a", "b"]), store(&["a", "b"]).running_slots());
+    assert_eq!(store.describe_lost_homes(&homes, &nodes()), None);
+    store.history[1].node_id = "c".to_owned();
+    let text = store.describe_lost_homes(&homes, &nodes()).unwrap();
+    assert!(
+        text.contains("task 2 of service 'db' runs on node-c now, but its data is on node-b"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_setting_that_the_user_changes_in_a_pause_stays() {
+    let own =
+        json!({"Parallelism": 2, "Delay": 7, "FailureAction": "rollback", "Order": "start-first"});
+    let mut db = database();
+    db.service.spec.update_config = from_value(own).unwrap();
+    let mut expected = db.spec().clone();
+    set_stopped(&mut db, Some(1));
+    for spec in [&mut db.service.spec, &mut expected] {
+        let config = spec.update_config.as_mut().unwrap();
+        (config.delay, config.monitor) = (9, 5);
+    }
+    assert_eq!(db.intended_spec(), expected);
+}
+
+#[test]
+fn a_started_service_gets_its_update_settings_back_when_it_runs() {
+    let (mut db, replacement) = (
+        database(),
+        Replacement {
+            network: "net",
+            may_repeat: false,
+            insists: false,
+            had_finished: false,
+        },
+    );
+    let placeholder = set_stopped(&mut db, Some(1)).task_template;
+    db.history = vec![ServiceTask {
+        spec: placeholder,
+        ..task("", "pending", "")
+    }];
+    assert_eq!(
+        set_stopped(&mut db, None).update_config.unwrap().order,
+        "start-first"
+    );
+    db.history.insert(0, task("b", "running", "started"));
+    assert!(matches!(replacement.follow_up(&db).unwrap(), Step::Done));
+    db.history[1].desired_state = TaskState::Shutdown;
+    let Step::Update(update) = replacement.follow_up(&db).unwrap() else {
+        panic!("the settings stay overridden");
+    };
+    assert_eq!(update.spec().update_config, None);
+}
+
+#[test]
+fn a_long_restart_delay_makes_a_periodic_task_but_hides_no_failure() {
+    for (seconds, last, is_periodic) in [
+        (86_400, "complete", true),
+        (86_400, "failed", false),
+        (5, "complete", false),
+    ] {
+        let mut backup = database();
+        backup.service.spec.task_template.restart_policy =
+            from_value(json!({"Condition": "any", "Delay": seconds * 1_000_000_000_i64})).unwrap();
+        backup.history = vec![task("b", "ready", ""), task("b", last, "started")];
+        backup.history[0].desired_state = TaskState::Ready;
+        assert_eq!(
+            (backup.has_finished(), backup.failure().is_none()),
+            (is_periodic, is_periodic)
+        );
+    }
+}
+
+/// Swarm would start the next run at once if a task ended while its predecessor still held the slot.
+#[test]
+fn a_periodic_task_only_starts_when_its_placeholder_is_gone() {
+    let mut backup = database();
+    backup.service.spec.task_template.restart_policy =
+        from_value(json!({"Condition": "any", "Delay": 86_400_000_000_000_i64})).unwrap();
+    let placeholder = set_stopped(&mut backup, Some(1)).task_template;
+    backup.history = vec![ServiceTask {
+        spec: placeholder,
+        ..task("", "pending", "")
+    }];
+    let started = set_stopped(&mut backup, None);
+    assert_eq!(started.update_config.unwrap().order, "stop-first");
+}
+
+#[test]
+fn a_restart_changes_only_the_counter() {
+    let (db, mut expected) = (database(), database().service.spec);
     expected.task_template.force_update = 1;
-    assert_eq!([db.spec(), &db.service.previous_spec], [&expected; 2]);
-}
-
-#[test]
-fn a_paused_restart_goes_on_with_its_constraints() {
-    let mut db = restarting();
-    db.service.update_status.state = "paused".to_owned();
-    assert!(advance(&mut db, next_step).unwrap());
-    assert_eq!(db.spec(), restarting().spec());
-}
-
-#[test]
-fn a_restart_that_swarm_has_rolled_back_ends() {
-    let mut db = restarting();
-    db.service.spec = std::mem::take(&mut db.service.previous_spec);
-    db.service.update_status.state = "rollback_completed".to_owned();
-    assert!(advance(&mut db, next_step).unwrap());
-    assert_eq!(db.spec(), pinned().spec());
+    assert_eq!(restart(&db).spec(), &expected);
 }
 
 #[test]
@@ -129,6 +332,12 @@ fn an_unsafe_restart_is_refused() {
             db.history = vec![task("b", state, "")];
         });
     }
+    refuses("could start it elsewhere", &|_| {});
+    refuses("--update-order stop-first", &|db| {
+        db.service.spec.update_config = from_value(json!({"Order": "start-first"})).unwrap();
+        db.service.spec.task_template.placement =
+            from_value(json!({"Constraints": ["node.id==b"], "MaxReplicas": 1})).unwrap();
+    });
     refuses("the job", &|db| {
         db.service.spec.mode = from_value(json!({"GlobalJob": {}})).unwrap()
     });
@@ -176,7 +385,9 @@ fn the_data_of_a_service_that_cant_start_is_found() {
         .concat();
         for (node, seconds) in nodes().into_iter().zip(survey) {
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
-            db.survey.insert(node.id, (*seconds > 0).then_some(time));
+            db.survey
+                .changes
+                .insert(node.id, (*seconds > 0).then_some(time));
         }
         let wanted = DataLocation {
             homes: expected.iter().map(|node| (1, node.to_string())).collect(),
@@ -184,8 +395,8 @@ fn the_data_of_a_service_that_cant_start_is_found() {
         };
         assert_eq!(db.data_location(&nodes()), wanted, "{survey:?}");
         assert_eq!(
-            db.risks(&nodes(), Method::Pause).len(),
-            usize::from(is_guess)
+            db.missing_pin(&nodes()).is_some(),
+            is_guess || !expected.is_empty()
         );
     }
 }
@@ -204,12 +415,20 @@ fn only_data_ties_a_service_to_a_dead_node() {
 }
 
 #[test]
-fn a_restart_that_release_0_7_0_has_begun_is_completed() {
-    let saved = r#"{"network":"","constraints":["node.id==b"],"update_config":null,"traefik":null,"stopped":null,"is_restarted":true}"#;
-    let mut db = pinned();
-    db.service.spec.labels = [(SAVED_LABEL.to_owned(), saved.to_owned())].into();
-    assert!(advance(&mut db, next_step).unwrap());
-    assert_eq!(db.spec(), database().spec());
+fn a_restart_removes_what_an_earlier_release_has_left() {
+    let tied = r#"{"network":"","constraints":["node.id==b"],"update_config":null,"traefik":null,"stopped":null,"is_restarted":true}"#;
+    let parked =
+        r#"{"network":"(restart)","homes":{"1":"b"},"hold":{"is_parked":true},"pace":"One"}"#;
+    for (label, placement) in [
+        (tied, json!({"Constraints": ["node.id==b"]})),
+        (parked, json!({"Platforms": [{"OS": "held-by-overlay-dp"}]})),
+    ] {
+        let mut db = database();
+        db.service.spec.labels = [(SAVED_LABEL.to_owned(), label.to_owned())].into();
+        db.service.spec.task_template.placement = from_value(placement).unwrap();
+        assert_eq!(restart(&db).spec(), restart(&database()).spec());
+        assert_eq!(review_restart(&db, &nodes()).unwrap().len(), 1);
+    }
 }
 
 #[test]

@@ -8,11 +8,13 @@ use overlay_docker_api::{
     Client, Node, ServiceSpec, ServiceTask, SwarmService, TaskState, parse_time,
 };
 
-use super::saved::{Draft, Revision, is_placeholder};
-use super::{DataSurvey, Saved};
+use super::saved::{Draft, is_placeholder};
+use super::{Saved, Surveyed};
 
 /// Keeps the filter within the length of a URL.
 const SERVICES_PER_REQUEST: usize = 500;
+/// How long Swarm may take to show that it has begun an update.
+const STATUS_DELAY: Duration = Duration::from_secs(3);
 
 /// A service and its tasks, as read at one time.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +25,8 @@ pub struct Workload {
     pub history: Vec<ServiceTask>,
     /// The ids of the nodes that are not connected. Their tasks' states are out of date.
     pub silent_nodes: BTreeSet<String>,
-    /// What the nodes have found in its volumes, if they were asked.
-    pub survey: DataSurvey,
+    /// What the nodes have found, if they were asked.
+    pub survey: Surveyed,
     /// When it was read.
     pub read_at: Option<SystemTime>,
 }
@@ -61,7 +63,7 @@ impl Workload {
                 service,
                 silent_nodes: silent.cloned().collect(),
                 history,
-                survey: DataSurvey::new(),
+                survey: Surveyed::default(),
                 read_at: Some(SystemTime::now()),
             }
         });
@@ -83,7 +85,7 @@ impl Workload {
         &self.service.spec
     }
 
-    /// The service's spec without our overrides, and with a change that still waits for its turn.
+    /// The service's spec without our overrides.
     pub fn intended_spec(&self) -> ServiceSpec {
         Draft::of(self.spec()).map_or_else(|| self.spec().clone(), |draft| draft.spec)
     }
@@ -98,10 +100,12 @@ impl Workload {
         &self.spec().name
     }
 
-    /// The tasks that have not ended, except those on silent nodes.
+    /// The tasks that have not ended, except those on silent nodes, and the placeholders of a service that starts again.
     pub fn live_tasks(&self) -> impl Iterator<Item = &ServiceTask> {
-        self.history.iter().filter(|task| {
-            let is_withdrawn = task.is_stopping() && task.status.state < TaskState::Assigned;
+        let is_held = is_placeholder(&self.spec().task_template);
+        self.history.iter().filter(move |task| {
+            let is_withdrawn = task.status.state < TaskState::Assigned
+                && (task.is_stopping() || !is_held && is_placeholder(&task.spec));
             !task.has_ended() && !is_withdrawn && !self.silent_nodes.contains(&task.node_id)
         })
     }
@@ -155,43 +159,27 @@ impl Workload {
             .unwrap_or_default()
     }
 
-    /// Whether a task must end before its successor starts, whatever the service's update settings say.
-    pub fn must_stop_first(&self, is_steered: bool) -> bool {
-        // A service can't be parked while a slot has two tasks.
-        self.needs_its_place()
-            || self.current_tasks().any(|task| is_placeholder(&task.spec))
-            || is_steered && (self.needs_room() || self.data_mounts().next().is_some())
+    /// Whether its tasks start before their predecessors stop, but a node may have no room for both. Swarm would
+    /// wait forever then.
+    pub fn is_crowded(&self) -> bool {
+        let is_full =
+            |limit: usize| limit.saturating_mul(self.nodes().len()) <= self.desired_tasks();
+        let config = self.intended_spec().update_config;
+        config.is_some_and(|config| config.order == "start-first")
+            && self.limit_per_node().is_some_and(is_full)
     }
 
-    /// Whether a node may have no room for a second task, so that `start-first` would wait forever.
-    pub(super) fn needs_its_place(&self) -> bool {
-        let limit = self.max_replicas();
-        self.has_host_port()
-            || limit > 0 && limit.saturating_mul(self.nodes().len()) <= self.desired_tasks()
-    }
-
-    /// Whether other tasks on a node can keep its tasks from that node.
-    pub(super) fn needs_room(&self) -> bool {
-        self.holds_resources() || self.max_replicas() > 0
-    }
-
-    /// Whether its tasks hold ports or reservations until they have ended.
-    pub(super) fn holds_resources(&self) -> bool {
-        self.has_host_port() || self.spec().task_template.has_reservations()
-    }
-
-    fn has_host_port(&self) -> bool {
-        let mut ports = self
-            .spec()
+    /// How many of its tasks a node can have.
+    pub(super) fn limit_per_node(&self) -> Option<usize> {
+        let spec = self.spec();
+        let mut ports = spec
             .endpoint_spec
             .iter()
             .flat_map(|endpoint| &endpoint.ports);
-        ports.any(|port| port.publish_mode == "host" && port.published_port > 0)
-    }
-
-    fn max_replicas(&self) -> usize {
-        let placement = self.spec().task_template.placement.as_ref();
-        placement.map_or(0, |placement| placement.max_replicas)
+        if ports.any(|port| port.publish_mode == "host" && port.published_port > 0) {
+            return Some(1);
+        }
+        Some(spec.task_template.placement.as_ref()?.max_replicas).filter(|limit| *limit > 0)
     }
 
     /// The current tasks that wait for a node, and are no placeholders.
@@ -200,37 +188,20 @@ impl Workload {
             .filter(|task| task.node_id.is_empty() && !is_placeholder(&task.spec))
     }
 
-    /// Whether a replica's successor is starting beside it.
-    pub(super) fn has_overlapping_tasks(&self) -> bool {
-        let mut slots = BTreeSet::new();
-        !self.current_tasks().all(|task| slots.insert(task.slot))
-    }
-
-    /// Whether an update has yet to replace some of its running tasks.
-    pub(super) fn has_outdated_tasks(&self) -> bool {
-        let template = &self.spec().task_template;
-        self.running_tasks().any(|task| {
-            task.spec.container_spec != template.container_spec
-                || Revision::of(&task.spec) != Revision::of(template)
-        })
-    }
-
-    /// The time since the service's last change.
-    pub(super) fn age(&self) -> Duration {
-        self.time_since(&self.service.updated_at)
-    }
-
-    /// Whether a task has been running for this long.
-    pub(super) fn has_run_for(&self, task: &ServiceTask, time: Duration) -> bool {
-        task.is_running() && self.time_since(&task.updated_at) >= time
-    }
-
-    /// Swarm's times are those of its leader, so a difference between the managers' clocks shifts the result.
-    fn time_since(&self, time: &str) -> Duration {
-        let both = self.read_at.zip(parse_time(time));
-        both.map_or(Duration::MAX, |(now, then)| {
-            now.duration_since(then).unwrap_or_default()
-        })
+    /// Whether Swarm is rolling out a release of the user's, or is rolling back. Another update would keep it from
+    /// returning to the previous release.
+    pub fn is_being_released(&self) -> bool {
+        let SwarmService {
+            spec,
+            previous_spec,
+            update_status,
+            ..
+        } = &self.service;
+        // The time is the leader's, so a difference between the managers' clocks shifts the result.
+        let both = self.read_at.zip(parse_time(&self.service.updated_at));
+        let is_recent = both.is_some_and(|(now, then)| now < then + STATUS_DELAY);
+        (update_status.is_running() || update_status.state.is_empty() && is_recent)
+            && previous_spec.task_template.container_spec != spec.task_template.container_spec
     }
 
     /// The tasks of each replica, or in a global service of each node, the newest first.

@@ -1,19 +1,23 @@
-//! Reports this node's copies of networks that Swarm has removed. They block the networks' names.
+//! Finds this node's copies of networks that Swarm has removed. They block the networks' names.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_core::cluster_state::ClusterState;
 use tokio::time::{sleep, timeout};
 
-use super::Swarm;
 use super::networks::{find, spec_for};
+use super::{StaleCopies, Swarm};
 use crate::client::Network;
 use crate::installation::PLAN_LABEL;
 use crate::{LIST_TIMEOUT, SWARM_DRIVER};
 
 /// How long Docker may take to delete a copy by itself.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the cluster must have lacked a copy's network before the copy is deleted. A task may be faster than the
+/// news of its network.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Swarm {
     /// Describes the copies that Docker has failed to delete. Other checks report a Docker that doesn't respond.
@@ -37,6 +41,44 @@ impl Swarm {
             )
         };
         copies.iter().map(describe).collect()
+    }
+
+    /// Deletes the unused copies of our removed networks, which a node keeps if it was away during their migration.
+    pub(super) async fn prune_copies(
+        &self,
+        listed: &[Network],
+        orphans: &mut BTreeMap<String, Instant>,
+    ) {
+        let mut copies = Vec::from_iter(
+            listed
+                .iter()
+                .filter(|network| network.driver == SWARM_DRIVER && network.is_copy()),
+        );
+        self.agent
+            .cluster
+            .state(|state| copies.retain(|copy| seems_removed(state, copy)));
+        orphans.retain(|id, _| copies.iter().any(|copy| copy.id == *id));
+        copies.retain(|copy| {
+            orphans
+                .entry(copy.id.clone())
+                .or_insert_with(Instant::now)
+                .elapsed()
+                > ORPHAN_TIMEOUT
+        });
+        if copies.is_empty() {
+            return;
+        }
+        let others = listed
+            .iter()
+            .filter(|network| copies.iter().all(|copy| copy.id != network.id));
+        let stale = StaleCopies {
+            names: copies.iter().map(|copy| copy.name.clone()).collect(),
+            current: others.map(|network| network.id.clone()).collect(),
+        };
+        // 'verify' reports the copies that stay.
+        if let Err(error) = stale.prune(&self.client).await {
+            tracing::debug!("can't delete this node's copies of removed networks: {error:#}");
+        }
     }
 
     async fn stale_copies(&self) -> Result<Vec<Network>> {

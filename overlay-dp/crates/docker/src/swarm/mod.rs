@@ -23,6 +23,7 @@ mod managed_plugin;
 mod membership;
 mod networks;
 mod nodes;
+mod prune;
 mod reached;
 mod service_copy;
 mod services;
@@ -49,6 +50,7 @@ use networks::Removals;
 use networks::plan::Observed;
 pub use networks::{find as find_network, network_refusals};
 pub use nodes::nearly_full_subnets;
+pub use prune::StaleCopies;
 pub use service_copy::{ingress_ports, service_label_mistakes};
 pub use stand_in::with_stand_in;
 
@@ -84,6 +86,8 @@ pub struct Swarm {
 struct Rounds {
     unallocated: Unallocated,
     removals: Removals,
+    /// Since when this node has had each copy of a network that the cluster lacks, by Docker's id.
+    orphans: BTreeMap<String, Instant>,
     logged: Vec<Finding>,
 }
 
@@ -136,6 +140,7 @@ impl Swarm {
         let Rounds {
             unallocated,
             removals,
+            orphans,
             logged,
         } = &mut *self.rounds.lock().await;
         let info = self.client.swarm().await?;
@@ -154,6 +159,7 @@ impl Swarm {
         self.agent.reserve_subnets(reserved.unwrap_or_default());
         let mut faults = self.reconcile_networks(&observed, removals).await?;
         if is_member {
+            self.prune_copies(theirs, orphans).await;
             faults.extend(conflicts::of_ports(&self.agent.cluster.me(), &info));
         }
         if is_manager {

@@ -11,7 +11,7 @@ use super::membership::{self, Live};
 use super::{Swarm, swarm_finding};
 use crate::client::{Network, TaskState};
 use crate::installation::{PLAN_LABEL, SettingsCopy, replace_duplicate_tasks};
-use crate::replacement::resume_abandoned;
+use crate::replacement::{SAVED_LABEL, Saved};
 
 /// The shortest time between two attempts to replace tasks with duplicate addresses.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
@@ -20,8 +20,6 @@ impl Swarm {
     /// Has the hosts follow the nodes if that is switched on, and returns what is wrong.
     pub async fn compare_nodes(&self) -> Result<Vec<Finding>> {
         let (client, cluster) = (&*self.client, &self.agent.cluster);
-        // This comes first, so that no other failure leaves nodes paused.
-        let restarts = self.advance_restarts().await;
         let followed = async {
             self.keep_settings().await?;
             membership::follow(&Live { client, cluster }).await
@@ -50,7 +48,15 @@ impl Swarm {
                 .into_iter()
                 .map(|text| swarm_finding(Code::SwarmNetwork, text)),
         );
-        problems.extend(restarts?);
+        for service in client.services(&[("label", SAVED_LABEL)]).await? {
+            if Saved::of(&service.spec).is_some_and(|saved| saved.is_restart()) {
+                problems.push(swarm_finding(Code::TasksReplaced, format!(
+                    "an earlier release is restarting service '{0}', and keeps its new tasks from the \
+                     nodes: if that lasts, run 'overlay-dp swarm restart {0}'",
+                    service.spec.name
+                )));
+            }
+        }
         let filters = [("scope", "swarm"), ("label", PLAN_LABEL)];
         for network in client.networks(&filters).await? {
             let plan = network.labels.get(PLAN_LABEL);
@@ -80,23 +86,6 @@ impl Swarm {
             *last = Some(Instant::now());
         }
         is_due
-    }
-
-    /// Goes on with the restarts that any manager has begun, and describes those that are not complete.
-    async fn advance_restarts(&self) -> Result<Vec<Finding>> {
-        let mut problems = Vec::new();
-        for (name, result) in resume_abandoned(&self.client).await? {
-            match result {
-                Ok(()) => problems.push(swarm_finding(Code::TasksReplaced, format!(
-                    "the tasks of service '{name}' are being replaced, and those with volumes only \
-                     start on their own nodes until all run: see 'docker service ps --no-trunc {name}'"
-                ))),
-                Err(error) => problems.push(swarm_finding(Code::Migration, format!(
-                    "can't complete the restart of service '{name}': {error:#}"
-                ))),
-            }
-        }
-        Ok(problems)
     }
 
     /// Updates the copy of the settings, or restores them from it.

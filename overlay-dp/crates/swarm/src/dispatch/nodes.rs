@@ -7,7 +7,6 @@ use overlay_api::client::agent_runs;
 use overlay_api::container::is_agents_container;
 use overlay_api::{AgentVersion, Instance};
 use overlay_docker::installation::NAME;
-use overlay_docker::replacement::window;
 use overlay_docker_api::{Client, Node};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -118,19 +117,6 @@ impl<'a> Nodes<'a> {
             outcomes.push((node, result));
         }
         Ok(outcomes)
-    }
-
-    /// Opens a [window] in a step's container, which closes it even if this command is killed.
-    pub async fn place_tasks(&self) -> Result<()> {
-        match self
-            .run(&Work::PlaceTasks, [&self.own], START_TIMEOUT)
-            .await?
-            .pop()
-        {
-            Some((_, Ok(_))) => Ok(()),
-            // The services must not stay down because a step's container has failed.
-            _ => window::open(self.client).await,
-        }
     }
 
     /// Fails if this node's agent is too old. One that doesn't respond is left to the caller's other checks.

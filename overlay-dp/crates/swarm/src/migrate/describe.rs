@@ -1,5 +1,6 @@
 //! Explains a plan, and what it costs.
 
+use overlay_docker::replacement::Workload;
 use overlay_docker_api::Network;
 
 use super::network::{has_ipv6, temporary_name};
@@ -36,51 +37,17 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
     if plan.moves.len() > 1 {
         lines.push("each step is taken for all networks at once".to_owned());
     }
-    for service in plan
-        .services
-        .iter()
-        .filter(|service| !service.has_finished())
-    {
-        let own = service.data_location(&plan.nodes).homes;
-        if !own.is_empty() {
-            lines.push(format!(
-                "{} stays on {}, because it has a volume or a bind mount",
-                service.name(),
-                crate::names(
-                    plan.nodes
-                        .iter()
-                        .filter(|node| own.values().any(|home| *home == node.id))
-                )
-            ));
-        }
-    }
-    let finished = names(
-        plan.services
-            .iter()
-            .filter(|service| service.has_finished()),
-    );
-    if !finished.is_empty() {
-        lines.push(format!(
-            "these have finished, and don't run again: {finished}"
-        ));
-    }
-    if plan
-        .services
-        .iter()
-        .any(|service| service.pauses_nodes(&plan.nodes, plan.method()))
-    {
-        lines.push("the nodes take no other new tasks for a few seconds at a time, while tasks return to their own".to_owned());
-    }
+    lines.extend(services(plan));
     lines.extend(containers(plan, survey));
-    let [fast, slow] = outage::estimate(&plan.services).map(|time| time.as_secs());
+    let [fast, slow] = outage::estimate(&plan.services, &plan.nodes).map(|time| time.as_secs());
     let pause = format!(
-        "--pause restarts each task once, and the services are down for about {fast} s, or {slow} s if \
-         they use up their grace and start periods"
+        "--pause restarts each task once, and the services are down for about {fast} s, or {slow} s at \
+         most, unless a task fails or has to pull its image"
     );
     let down = names(
         plan.services
             .iter()
-            .filter(|service| service.is_down_in_updates(&plan.nodes)),
+            .filter(|service| service.is_down_in_updates()),
     );
     // A pause needs no comparison if it is forced, or if it is both chosen and the better method.
     let is_settled = plan.pauses != plan.migration.pauses || plan.pauses && !down.is_empty();
@@ -98,6 +65,62 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         lines.push(pause);
     }
     lines.join("\n")
+}
+
+/// What becomes of single services.
+fn services(plan: &Plan) -> Vec<String> {
+    // A node that takes no tasks is an obstacle.
+    let is_active = |id: &String| {
+        plan.nodes
+            .iter()
+            .any(|node| node.id == *id && node.is_active)
+    };
+    let staying = plan
+        .homes
+        .iter()
+        .filter(|(_, homes)| homes.values().all(is_active));
+    let mut lines = Vec::from_iter(staying.map(|(service, homes)| {
+        let nodes = plan
+            .nodes
+            .iter()
+            .filter(|node| homes.values().any(|home| *home == node.id));
+        format!(
+            "{service} stays on {}, because Swarm has no other place for it",
+            crate::names(nodes)
+        )
+    }));
+    let mut add = |text: &str, applies: &dyn Fn(&&Workload) -> bool| {
+        let all = names(plan.services.iter().filter(applies));
+        lines.extend((!all.is_empty()).then(|| format!("{text}: {all}")));
+    };
+    add("these have finished, and don't run again", &|one| {
+        one.has_finished() && !one.has_long_delay()
+    });
+    add(
+        "these wait for their next run, and their restart delay begins again",
+        &|one| one.has_finished() && one.has_long_delay(),
+    );
+    add(
+        "these would lose their nodes if they stopped, so they are updated twice, one task at a time",
+        &|one| plan.pauses && one.must_move_one_by_one(&plan.nodes),
+    );
+    add(
+        "these can use Docker's socket, so they stop first and start last",
+        &|one| plan.pauses && one.has_dockers_socket(),
+    );
+    add(
+        "these can use Docker's socket, so they are updated last",
+        &|one| !plan.pauses && one.has_dockers_socket(),
+    );
+    if !plan.services.is_empty() {
+        lines.push("afterwards, 'docker service rollback' no longer returns to a service's previous release".to_owned());
+        lines.extend(plan.pauses.then(|| {
+            "after the pause, 'docker service logs' prints all logs but exits with 1, until updates have \
+             pushed a task that never ran out of Swarm's history"
+                .to_owned()
+        }));
+    }
+    lines
 }
 
 fn steps(one: &Move, pauses: bool) -> [String; 3] {

@@ -1,7 +1,8 @@
-//! Takes the steps of a plan, and gets the services running again if one of them fails.
+//! Takes the steps of a plan.
 
 mod containers;
 mod finished;
+mod recovery;
 mod removal;
 
 use std::collections::BTreeSet;
@@ -11,15 +12,15 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_api::NetworkUpdate;
 use overlay_api::consent::RiskKind;
 use overlay_core::model::Ingress;
-use overlay_docker::replacement::{Step, Workload, unpark};
-use overlay_docker::{DOCKERS_DRIVER, SWARM_DRIVER, ingress_ports};
+use overlay_docker::replacement::Workload;
+use overlay_docker::{SWARM_DRIVER, ingress_ports};
 use overlay_docker_api::{Node, escape};
 use serde::de::IgnoredAny;
 
-use super::network::{self, temporary_name};
+use super::network;
 use super::plan::Plan;
-use super::rollout::{Patience, Rollout};
-use super::service::{self, Role as _, is_traefiks_image, names};
+use super::rollout::{Failures, Patience, Rollout};
+use super::service::{self, Role as _, is_outage, is_traefiks_image};
 use super::stage::{Hop, Leg, Stage};
 use crate::REACTION_TIMEOUT;
 use crate::dispatch::nodes::Nodes;
@@ -44,33 +45,34 @@ pub struct Execution<'a> {
 impl Execution<'_> {
     /// Migrates the networks. An error says where the services run.
     pub async fn run(&self) -> Result<()> {
+        let names = self.plan.names();
         let error = match self.migrate().await {
-            Ok(released) => {
-                return released.with_context(|| format!("{} has moved", self.plan.names()));
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.context(format!("{names} has moved")),
+            Err(error) => {
+                let outcome = self.recover(&error).await.unwrap_or_else(|next| {
+                    format!("its services may be down ({next:#}), and the same command resumes it")
+                });
+                let losses = self.describe_lost_homes().await.unwrap_or_default();
+                let outcome = [losses, vec![outcome]].concat().join("; ");
+                anyhow!("the migration of {names} has stopped: {error:#}; {outcome}")
             }
-            Err(error) => error,
         };
-        let outcome = self.recover(&error).await.unwrap_or_else(|next| {
-            format!("its services may be down ({next:#}), and the same command resumes it")
-        });
-        warn(self.unpark_services().await);
-        Err(anyhow!(
-            "the migration of {} has stopped: {error:#}; {outcome}",
-            self.plan.names()
-        ))
+        warn(self.print_states().await);
+        Err(error)
     }
 
-    /// The inner result says whether the nodes that have passed the survey have released their ports.
+    /// The inner result has what is wrong although the networks have their new driver, and the other services run.
     async fn migrate(&self) -> Result<Result<()>> {
         let (client, plan, [there, back]) =
             (self.nodes.client, self.plan, Stage::all(self.plan.pauses));
         let goes_back = plan.migration.goes_back();
-        let patience =
-            if goes_back && plan.pauses && plan.migration.consent.accepts(RiskKind::Faults) {
-                Patience::SkipFailing
-            } else {
-                Patience::Strict
-            };
+        let is_emergency =
+            goes_back && plan.pauses && plan.migration.consent.accepts(RiskKind::Faults);
+        let [strict, lenient] = match is_emergency {
+            true => [Patience::SkipFailing; 2],
+            false => [Patience::Strict, Patience::Continue],
+        };
         self.enable_plugins().await;
         let responsive = self.survey.found.iter().map(|(node, _)| node);
         warn(removal::prune_copies(self.nodes, plan, responsive).await);
@@ -89,9 +91,14 @@ impl Execution<'_> {
                 self.switch_to_dockers_ingress(&outward).await?;
             }
             self.move_containers(&outward, Phase::Connect).await?;
-            self.move_services(&outward, there, patience).await?;
-            self.leave_old_networks(&outward).await?;
+            let move_out = async || {
+                self.move_services(&outward, there, strict, &mut Failures::new())
+                    .await
+            };
+            move_out().await?;
+            self.leave_old_networks(&outward, move_out).await?;
         }
+        self.pass_gates(&temporaries).await?;
         for (one, from) in plan.moves.iter().zip(temporaries) {
             let to = network::create(client, &one.wanted).await?;
             homeward.push(Hop {
@@ -109,7 +116,9 @@ impl Execution<'_> {
                 .await;
         }
         self.connect_containers(&homeward).await;
-        self.move_services(&homeward, back, patience).await?;
+        let mut failures = Failures::new();
+        self.move_services(&homeward, back, lenient, &mut failures)
+            .await?;
         // These nodes may take long, so the services don't wait for them.
         let late = self.survey.missed.iter().map(|(node, _)| node);
         if must_release {
@@ -120,86 +129,52 @@ impl Execution<'_> {
         }
         let late = self.nodes.reachable(late);
         try_containers(self.nodes, destinations(&homeward), late).await;
-        self.leave(&homeward).await.map(|()| released)
-    }
-
-    /// Starts the services that a failed migration has left down. Returns where they run, and how to go on.
-    async fn recover(&self, cause: &anyhow::Error) -> Result<String> {
-        let (client, mut hops, mut is_usable) = (self.nodes.client, Vec::new(), true);
-        for one in &self.plan.moves {
-            let Some(from) = network::find(client, &temporary_name(one.name())).await? else {
-                continue;
-            };
-            let to = network::find(client, one.name()).await?.unwrap_or_default();
-            is_usable &= to.driver == DOCKERS_DRIVER || self.do_agents_work && to.id == one.old_id;
-            hops.push(Hop {
-                name: one.name().to_owned(),
-                from,
-                to,
-            });
-        }
-        if hops.is_empty() {
-            return Ok(
-                "no service is on a temporary network, and the same command resumes it".to_owned(),
+        let (services, leg) = (self.read_services(&homeward).await?, self.leg(&homeward));
+        let mut faults = Vec::from_iter(failures.into_values().filter(|_| !is_emergency));
+        if !faults.is_empty() && services.iter().any(|service| leg.is_behind(service)) {
+            faults.push(
+                "when that is solved, the same command removes the temporary network".to_owned(),
             );
-        }
-        if self.services_down(&hops).await?.is_empty() {
-            return Ok("its services run, and the same command resumes it".to_owned());
-        }
-        eprintln!("starting the services again, because the migration has failed: {cause:#}");
-        let outcome = if is_usable {
-            self.connect_containers(&hops).await;
-            self.move_services(&hops, Stage::all(true)[1], Patience::SkipAny)
-                .await?;
-            warn(self.leave(&hops).await);
-            format!("the services run with the driver {}", hops[0].to.driver)
         } else {
-            for hop in &mut hops {
-                std::mem::swap(&mut hop.from, &mut hop.to);
-            }
-            self.connect_containers(&hops).await;
-            let stages = [Stage::Prepare, Stage::Stop, Stage::Start];
-            self.move_services(&hops, &stages, Patience::SkipAny)
-                .await?;
-            warn(self.move_containers(&hops, Phase::Disconnect).await);
-            warn(
-                self.release_ports(&[], self.nodes.reachable(&self.plan.nodes))
-                    .await,
-            );
-            "the services run on a temporary network of Docker's driver: repeat the command, with \
-             either driver in --to, before you deploy them again"
-                .to_owned()
-        };
-        Ok(match &*self.services_down(&hops).await? {
-            "" => outcome,
-            down => format!("except for {down}, {outcome}"),
+            self.leave(&homeward).await?;
+        }
+        faults.extend(self.describe_lost_homes().await?);
+        faults.extend(released.err().map(|error| format!("{error:#}")));
+        Ok(if faults.is_empty() {
+            Ok(())
+        } else {
+            Err(anyhow!(faults.join("; ")))
         })
     }
 
-    async fn unpark_services(&self) -> Result<()> {
+    /// Names the tasks that run away from their data, as after a deployment without the pin.
+    async fn describe_lost_homes(&self) -> Result<Vec<String>> {
+        let (services, nodes) = self.read_planned_services().await?;
+        Ok(Vec::from_iter(services.iter().filter_map(|service| {
+            service.describe_lost_homes(self.plan.homes.get(service.name())?, &nodes)
+        })))
+    }
+
+    /// The services on these networks.
+    async fn read_services(&self, hops: &[Hop]) -> Result<Vec<Workload>> {
+        let client = self.nodes.client;
+        service::on_networks(client, &self.leg(hops).networks(), &client.nodes().await?).await
+    }
+
+    /// The services of the plan as they are now, on whatever network, and the nodes.
+    async fn read_planned_services(&self) -> Result<(Vec<Workload>, Vec<Node>)> {
         let client = self.nodes.client;
         let (nodes, mut services) = (client.nodes().await?, client.services(&[]).await?);
         services.retain(|service| {
             self.plan
                 .services
                 .iter()
-                .any(|own| own.service.id == service.id)
+                .any(|own| own.name() == service.spec.name)
         });
-        for service in Workload::read(client, services, &nodes).await? {
-            if let Step::Update(update) = unpark(&service, &nodes)? {
-                update.apply(client).await?;
-            }
-        }
-        Ok(())
+        Ok((Workload::read(client, services, &nodes).await?, nodes))
     }
 
-    async fn services_down(&self, hops: &[Hop]) -> Result<String> {
-        let (client, leg) = (self.nodes.client, self.leg(hops));
-        let all = service::on_networks(client, &leg.networks(), &client.nodes().await?).await?;
-        Ok(names(all.iter().filter(|service| service.is_down())))
-    }
-
-    fn leg<'h>(&self, hops: &'h [Hop]) -> Leg<'h> {
+    fn leg<'h>(&'h self, hops: &'h [Hop]) -> Leg<'h> {
         Leg {
             hops,
             has_traefik: self.plan.services.iter().any(Workload::is_traefik)
@@ -208,21 +183,38 @@ impl Execution<'_> {
                     .containers()
                     .any(|(_, plain)| is_traefiks_image(&plain.image)),
             may_repeat: self.plan.migration.consent.accepts(RiskKind::RepeatedTasks),
+            pauses: self.plan.pauses,
+            homes: &self.plan.homes,
+            initial: &self.plan.services,
         }
     }
 
+    /// Takes the services through these stages, and adds those that don't get through to the `failures`.
     async fn move_services(
         &self,
         hops: &[Hop],
         stages: &[Stage],
         patience: Patience,
+        failures: &mut Failures,
     ) -> Result<()> {
-        for stage in stages {
-            if *stage == Stage::Finish {
-                self.pass_gates(hops).await?;
+        let mut leg = self.leg(hops);
+        leg.pauses |= stages.contains(&Stage::Start);
+        for &stage in stages {
+            let mut rollout = Rollout::new(leg, stage, patience);
+            if stage != Stage::Finish {
+                rollout.skipped.clone_from(failures);
+            } else if let Some(reason) = failures
+                .values()
+                .next()
+                .filter(|_| patience == Patience::Continue)
+            {
+                ensure!(!is_outage(&self.read_services(hops).await?), "{reason}");
             }
-            let rollout = Rollout::new(self.leg(hops), *stage, patience);
-            rollout.run(self.nodes, self.survey).await?;
+            if stage == Stage::Finish {
+                self.remove_stand_ins(hops).await?;
+            }
+            rollout.run(self.nodes.client, self.survey).await?;
+            failures.append(&mut rollout.skipped);
         }
         Ok(())
     }

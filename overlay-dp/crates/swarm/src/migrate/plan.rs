@@ -1,18 +1,19 @@
 //! Reads how far a migration has come.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use ipnetwork::IpNetwork;
+use overlay_api::consent::Risk;
 use overlay_docker::installation::PLAN_LABEL;
-use overlay_docker::replacement::{Method, Workload};
+use overlay_docker::replacement::{Homes, Method, Saved, Workload};
 use overlay_docker::{DOCKERS_DRIVER, IPV6_OPTION, SWARM_DRIVER};
 use overlay_docker_api::{Client, Ipam, Network, Node, ServiceTask};
 use serde::{Deserialize, Serialize};
 
 use super::Migration;
-use super::network::{has_ipv6, request_for, spare_subnet, temporary_name};
+use super::network::{self, has_ipv6, request_for, spare_subnet, temporary_name};
 use super::service;
 use crate::STEP;
 
@@ -34,6 +35,8 @@ pub struct Plan<'a> {
     pub services: Vec<Workload>,
     /// The tasks that stand for running plain containers on these networks.
     pub attachments: Vec<ServiceTask>,
+    /// By a service's name: where its data was when the migration began.
+    pub homes: BTreeMap<String, Homes>,
 }
 
 /// The migration of one network.
@@ -59,6 +62,8 @@ struct Stored {
     /// All networks of the migration. A service on several of them can only move with all.
     group: Vec<String>,
     old_id: String,
+    /// See [`Plan::homes`]. A deployment would delete a label of the service.
+    homes: BTreeMap<String, Homes>,
     #[serde(flatten)]
     wanted: Network,
 }
@@ -77,7 +82,7 @@ pub fn migrating_network(temporary: &Network) -> Option<String> {
 impl<'a> Plan<'a> {
     /// Reads the networks, and what is on them.
     pub async fn read(client: &Client, migration: &'a Migration) -> Result<Self> {
-        let mut networks = client.networks(&[]).await?;
+        let mut networks = network::list(client).await?;
         // A manager only lists its copy of a network if Swarm has removed that network.
         networks.retain(|network| !network.is_copy());
         let mut plan = Self::derive(migration, networks)?;
@@ -107,7 +112,7 @@ impl<'a> Plan<'a> {
             BTreeSet::from_iter(migration.networks.clone()),
             migration.pauses,
         );
-        let is_for_all = names.is_empty();
+        let (is_for_all, mut homes) = (names.is_empty(), BTreeMap::new());
         for network in networks.iter().filter(|network| network.scope == "swarm") {
             let is_overlay = [DOCKERS_DRIVER, SWARM_DRIVER].contains(&&*network.driver);
             match Stored::of(network) {
@@ -116,6 +121,7 @@ impl<'a> Plan<'a> {
                     if is_for_all || group.any(|name| migration.networks.contains(name)) {
                         names.insert(stored.wanted.name.clone());
                         pauses |= stored.pauses;
+                        homes.extend(stored.homes);
                     }
                 }
                 None if is_for_all && is_overlay && !network.ingress => {
@@ -145,7 +151,26 @@ impl<'a> Plan<'a> {
             nodes: Vec::new(),
             services: Vec::new(),
             attachments: Vec::new(),
+            homes,
         })
+    }
+
+    /// Adds the homes that are not known yet, and returns the risks for the services that have no pin. A resumed
+    /// migration doesn't ask again about a service that needed none: while it is stopped, its mounts look local.
+    pub fn record_homes(&mut self) -> Vec<Risk> {
+        let (is_new, mut risks) = (self.is_new(), Vec::new());
+        for service in &self.services {
+            let (name, homes) = (service.name(), service.data_location(&self.nodes).homes);
+            if !service.is_pinned(&self.nodes) {
+                let has_lost_pin = self.homes.remove(name).is_some();
+                if is_new || has_lost_pin || Saved::of(service.spec()).is_none() {
+                    risks.extend(service.missing_pin(&self.nodes));
+                }
+            } else if !homes.is_empty() {
+                self.homes.entry(name.to_owned()).or_insert(homes);
+            }
+        }
+        risks
     }
 
     /// The names of the moving networks.
@@ -207,7 +232,7 @@ impl<'a> Plan<'a> {
                 .all(|endpoint| endpoint.mode != "dnsrr");
             count += tasks + usize::from(has_vip);
             nodes.extend(service.nodes());
-            let staying = if self.pauses {
+            let staying = if service.is_pinned(&self.nodes) {
                 service.running_tasks().count()
             } else {
                 0
@@ -259,6 +284,7 @@ impl<'a> Plan<'a> {
                 .map(|other| other.name().to_owned())
                 .collect(),
             old_id: one.old_id.clone(),
+            homes: self.homes.clone(),
             wanted: one.wanted.clone(),
         };
         Ok(Network {

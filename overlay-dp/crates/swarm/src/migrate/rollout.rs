@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use overlay_docker::replacement::{Step, Update, Workload, steer};
-use overlay_docker_api::{Client, Node, ServiceTask};
+use overlay_docker::replacement::{Step, Update, Workload};
+use overlay_docker_api::{Client, Node, ServiceTask, TaskState};
 
 use super::order::next_batch;
 use super::service::{self, Role as _, names};
 use super::stage::{Leg, Stage};
-use crate::dispatch::nodes::Nodes;
 use crate::survey::Survey;
 use crate::{REACTION_TIMEOUT, START_TIMEOUT, none_left, wait};
 
-/// How long the updates of one stage may take.
+/// How long the updates of one stage may take, if they keep making progress.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long services may keep failing after all others have settled. They may be waiting for a database.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -22,9 +21,11 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(90);
 const GIVEN_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same if they are then skipped. The proxies have started by then.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the last tasks must run before they count as working. Swarm watches its own updates for as long.
+const PROBATION: Duration = Duration::from_secs(5);
 /// The number of new tasks for one replica from which it counts as failing.
 const FAILING_TASKS: usize = 3;
-/// How often a service is updated in one stage. An update also fails if a task exits for another reason.
+/// How often a service's tasks are replaced in one stage. An update also fails if a task exits for another reason.
 const MAX_ATTEMPTS: usize = 3;
 
 /// What happens if a service doesn't get through a stage.
@@ -32,11 +33,16 @@ const MAX_ATTEMPTS: usize = 3;
 pub enum Patience {
     /// The stage fails.
     Strict,
-    /// If the service has its update, the stage goes on without its tasks.
+    /// The stage goes on without the service. Rolling updates only do so once, because the network may be at fault.
+    Continue,
+    /// If the service has its update, the stage soon goes on without its tasks.
     SkipFailing,
     /// The stage also goes on if the service can't be updated.
     SkipAny,
 }
+
+/// The services that a migration no longer waits for, each with the reason.
+pub type Failures = BTreeMap<String, String>;
 
 /// The progress of one stage.
 pub struct Rollout<'a> {
@@ -47,9 +53,13 @@ pub struct Rollout<'a> {
     attempts: BTreeMap<String, usize>,
     /// The ids of the tasks that were seen starting, by service, slot and the node of a global task.
     starts: BTreeMap<(String, u64, Option<String>), BTreeSet<String>>,
-    /// The services that the stage no longer waits for, each with the reason.
-    skipped: BTreeMap<String, String>,
-    /// When a service was last updated, by us or by Swarm.
+    /// When each task was first seen running, by its id.
+    running_since: BTreeMap<String, Duration>,
+    /// The services that the stage leaves alone.
+    pub skipped: Failures,
+    /// The tasks of the services that Swarm is updating, each with its state.
+    progress: Vec<(String, TaskState)>,
+    /// When we have last updated a service, or when an update has last made progress.
     last_update: Duration,
     /// When we have last updated services.
     last_batch: Duration,
@@ -76,7 +86,9 @@ impl<'a> Rollout<'a> {
             patience,
             attempts: BTreeMap::new(),
             starts: BTreeMap::new(),
-            skipped: BTreeMap::new(),
+            running_since: BTreeMap::new(),
+            skipped: Failures::new(),
+            progress: Vec::new(),
             last_update: Duration::ZERO,
             last_batch: Duration::ZERO,
             last_hope: Duration::ZERO,
@@ -85,8 +97,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Updates the services, and waits until Swarm has replaced their tasks.
-    pub async fn run(mut self, routes: &Nodes<'_>, survey: &Survey) -> Result<()> {
-        let client = routes.client;
+    pub async fn run(&mut self, client: &Client, survey: &Survey) -> Result<()> {
         self.announce();
         let (started, mut last_success) = (Instant::now(), Instant::now());
         wait(STAGE_TIMEOUT, async || {
@@ -99,34 +110,21 @@ impl<'a> Rollout<'a> {
                     Err(refusal) => return Ok(Err(refusal)),
                 };
                 self.apply(client, &round.updates).await?;
-                let (is_changed, left) = (!round.updates.is_empty(), round.left);
-                if !matches!(self.stage, Stage::Stop | Stage::Finish) && !left.is_empty() {
-                    if is_changed {
-                        all = service::on_networks(client, &self.leg.networks(), &nodes).await?;
-                    }
-                    if steer(client, &all, &nodes).await? {
-                        routes.place_tasks().await?;
-                    }
-                }
-                anyhow::Ok(Ok(left))
+                anyhow::Ok(Ok(round.left))
             };
             match round.await {
                 Ok(left) => {
                     last_success = Instant::now();
                     Ok(none_left("the tasks of", &left?))
                 }
-                // Swarm refuses requests while it elects a leader.
+                // A service may be removed between two requests, and Docker may be restarted.
                 Err(error) if last_success.elapsed() < REACTION_TIMEOUT => {
                     Ok(Err(format!("Swarm: {error:#}")))
                 }
                 Err(error) => Err(error),
             }
         })
-        .await?;
-        for reason in self.skipped.values() {
-            eprintln!("warning: {reason}");
-        }
-        Ok(())
+        .await
     }
 
     /// Decides what to do at the time `now` since the stage's start. Fails if the stage can't be completed.
@@ -149,18 +147,18 @@ impl<'a> Rollout<'a> {
                     updates.insert(service.name(), update);
                     pending.push(service);
                 }
-                Err(error) if self.patience == Patience::SkipAny => {
-                    self.skipped
-                        .insert(service.name().to_owned(), format!("{error:#}"));
-                }
-                Err(error) => return Err(error),
+                Err(error) if self.patience == Patience::SkipFailing => return Err(error),
+                Err(error) => self.skip(service, format!("{error:#}"))?,
             }
         }
         // Swarm still watches the last new task for a while. Traefik would send requests to the old one meanwhile.
         let is_traefiks_turn =
             !pending.is_empty() && pending.iter().all(|service| service.is_traefik());
         let mut busy = all.clone();
-        busy.retain(|service| self.is_busy(service, nodes, is_traefiks_turn));
+        busy.retain(|service| {
+            self.is_on_probation(service, now) && pending.is_empty()
+                || self.is_busy(service, nodes, is_traefiks_turn)
+        });
         if self.stage == Stage::Stop && !waiting.is_empty() && self.patience != Patience::SkipAny {
             // A periodic task may need the other services.
             pending.clear();
@@ -173,7 +171,7 @@ impl<'a> Rollout<'a> {
         } else {
             &busy
         };
-        let batch = next_batch(self.stage, pending, awaited, nodes, now - self.last_batch);
+        let batch = next_batch(self.stage, pending, awaited, now - self.last_batch);
         if !batch.is_empty() {
             self.last_batch = now;
         }
@@ -183,21 +181,27 @@ impl<'a> Rollout<'a> {
                 && !service.is_stopped()
                 && !service.has_finished()
         };
-        if !batch.is_empty() || all.iter().any(is_updating) {
-            self.last_update = now;
+        let updating = Vec::from_iter(all.iter().copied().filter(is_updating));
+        let tasks = updating.iter().flat_map(|service| service.live_tasks());
+        let progress =
+            Vec::from_iter(tasks.map(|task| (task.id.clone(), task.status.state.clone())));
+        if !batch.is_empty() || progress != self.progress {
+            (self.last_update, self.progress) = (now, progress);
         }
         if !batch.is_empty() || !hopeful.is_empty() {
             self.last_hope = now;
         }
-        let is_strict = self.patience == Patience::Strict;
-        let stopping = busy.iter().filter(|service| service.is_stopped());
-        let grace_period = stopping.map(|service| service.grace_period()).max();
+        let longest_wait = busy
+            .iter()
+            .chain(&waiting)
+            .map(|service| own_waits(service))
+            .max();
         let has_timed_out =
-            now - self.last_update >= START_TIMEOUT + grace_period.unwrap_or_default();
+            now - self.last_update >= START_TIMEOUT + longest_wait.unwrap_or_default();
         if !busy.iter().any(|service| is_given_up(service)) {
             self.last_replacement = now;
         }
-        let timeout = if !is_strict {
+        let timeout = if matches!(self.patience, Patience::SkipFailing | Patience::SkipAny) {
             SKIP_TIMEOUT
         } else if now - self.last_replacement >= GIVEN_UP_TIMEOUT {
             GIVEN_UP_TIMEOUT
@@ -206,14 +210,12 @@ impl<'a> Rollout<'a> {
         };
         if has_timed_out || now - self.last_hope >= timeout {
             for service in &busy {
-                ensure!(!is_strict, "{}", describe_failure(service));
-                self.skipped
-                    .insert(service.name().to_owned(), describe_failure(service));
+                self.skip(service, describe_failure(service))?;
             }
         }
         ensure!(
             waiting.is_empty() || !has_timed_out,
-            "the tasks of {} have not ended, and must not be interrupted",
+            "the tasks or the updates of {} have not ended, and must not be interrupted",
             names(waiting)
         );
         let left = if batch.is_empty() {
@@ -226,18 +228,35 @@ impl<'a> Rollout<'a> {
                 .iter()
                 .filter_map(|service| updates.remove(service.name()))
                 .collect(),
-            left: Vec::from_iter(left.iter().map(|service| service.describe_wait(nodes)))
-                .join(", "),
+            left: names(left),
         })
+    }
+
+    /// Goes on without a service, or else fails with the `reason`.
+    fn skip(&mut self, service: &Workload, reason: String) -> Result<()> {
+        let may_skip = match self.patience {
+            Patience::Strict => false,
+            Patience::Continue => self.leg.pauses || self.skipped.is_empty(),
+            Patience::SkipFailing | Patience::SkipAny => true,
+        };
+        ensure!(may_skip, reason);
+        eprintln!("warning: {reason}");
+        self.skipped.insert(service.name().to_owned(), reason);
+        Ok(())
     }
 
     fn step<'w>(&self, service: &'w Workload, nodes: &[Node]) -> Result<Step<'w>> {
         let name = service.name();
         match self.leg.step(self.stage, service, nodes)? {
-            Step::Update(_) if self.attempts.get(name) >= Some(&MAX_ATTEMPTS) => Err(anyhow!(
-                "the update of service '{name}' has failed or was undone {MAX_ATTEMPTS} times: see \
+            Step::Update(update)
+                if self.attempts.get(name) >= Some(&MAX_ATTEMPTS)
+                    && (update.replaces_tasks() || !self.stage.replaces_tasks()) =>
+            {
+                Err(anyhow!(
+                    "the update of service '{name}' has failed or was undone {MAX_ATTEMPTS} times: see \
                  'docker service ps --no-trunc {name}'"
-            )),
+                ))
+            }
             step => Ok(step),
         }
     }
@@ -250,7 +269,8 @@ impl<'a> Rollout<'a> {
             match update.apply(client).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    *self.attempts.entry(name.clone()).or_default() += 1;
+                    let is_attempt = update.replaces_tasks() || !self.stage.replaces_tasks();
+                    *self.attempts.entry(name.clone()).or_default() += usize::from(is_attempt);
                     if let Some(warning) = &update.warning {
                         eprintln!("warning: {warning}");
                     }
@@ -270,6 +290,10 @@ impl<'a> Rollout<'a> {
                 .all(|network| task.is_on(&network.id) == spec.is_on(&network.id))
         };
         match self.stage {
+            Stage::Stop if service.must_move_one_by_one(nodes) && !service.is_stopped() => {
+                self.leg.hops.iter().any(|hop| spec.is_on(&hop.to.id))
+                    && self.leg.is_behind(service)
+            }
             // One that was moved or scaled up meanwhile keeps running, and may fail without the others.
             Stage::Stop => {
                 service.is_stopped()
@@ -278,8 +302,10 @@ impl<'a> Rollout<'a> {
                         .any(|task| !is_current(task) || task.is_stopping())
             }
             stage if !stage.replaces_tasks() || service.is_stopped() || spec.is_job() => false,
-            _ if service.is_being_steered(nodes) && !service.has_finished() => true,
-            _ if service.is_periodic() || service.is_held_as_finished() => {
+            _ if service.is_periodic()
+                || service.is_held_as_finished()
+                || self.leg.had_finished(service) =>
+            {
                 !service.live_tasks().all(is_current)
             }
             _ => {
@@ -289,6 +315,16 @@ impl<'a> Rollout<'a> {
         }
     }
 
+    /// Whether a task has only just started in a leg's last updates. Without a health check, one that crashes runs too.
+    fn is_on_probation(&mut self, service: &Workload, now: Duration) -> bool {
+        let starts = service
+            .running_tasks()
+            .map(|task| *self.running_since.entry(task.id.clone()).or_insert(now));
+        starts.max().is_some_and(|start| now < start + PROBATION)
+            && matches!(self.stage, Stage::Disconnect | Stage::Start)
+            && !service.is_periodic()
+    }
+
     /// Whether waiting for a busy service is unlikely to help. Swarm's history may be too short to tell.
     fn is_failing(&mut self, service: &Workload, now: Duration) -> bool {
         let stopping = service.live_tasks().filter(|task| task.is_stopping());
@@ -296,17 +332,13 @@ impl<'a> Rollout<'a> {
             return now - self.last_update > grace_period;
         }
         let mut is_failing = service.current_tasks().count() < service.desired_tasks();
-        for task in service.current_tasks().filter(|task| !task.is_running()) {
-            // It only waits for its turn.
-            if task.node_id.is_empty() && service.awaits_first_turn() {
-                continue;
-            }
+        for task in service.current_tasks() {
             let node = (task.slot == 0).then(|| task.node_id.clone());
             let starts = self
                 .starts
                 .entry((service.name().to_owned(), task.slot, node))
                 .or_default();
-            starts.insert(task.id.clone());
+            starts.extend((!task.is_running()).then(|| task.id.clone()));
             is_failing |= starts.len() >= FAILING_TASKS || !task.status.err.is_empty();
         }
         is_failing
@@ -323,6 +355,13 @@ impl<'a> Rollout<'a> {
             Stage::Prepare | Stage::Redirect | Stage::Finish => {}
         }
     }
+}
+
+/// The longest time for which a service's own settings may let its update stand still.
+fn own_waits(service: &Workload) -> Duration {
+    let spec = service.spec();
+    let config = spec.update_config.clone().unwrap_or_default();
+    service.grace_period() + spec.task_template.start_period() + config.delay() + config.monitor()
 }
 
 /// Whether Swarm has stopped replacing a service's failed tasks.

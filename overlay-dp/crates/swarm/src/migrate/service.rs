@@ -1,8 +1,8 @@
 //! What a migration needs to know about the users of a network.
 
 use anyhow::Result;
-use overlay_docker::replacement::{Method, Saved, Workload};
-use overlay_docker_api::{Client, Network, Node, ServiceTask, TaskState};
+use overlay_docker::replacement::{Saved, Workload};
+use overlay_docker_api::{Client, Network, Node, ServiceTask, TaskState, UpdateConfig};
 
 /// Lists the services on any of these networks, by name.
 pub async fn on_networks(
@@ -33,6 +33,14 @@ pub fn names<'a>(services: impl IntoIterator<Item = &'a Workload>) -> String {
     Vec::from_iter(services.into_iter().map(Workload::name)).join(", ")
 }
 
+/// Whether services are down, and none runs. That is more likely the network's fault than theirs.
+pub fn is_outage(services: &[Workload]) -> bool {
+    services.iter().any(Workload::is_down)
+        && services
+            .iter()
+            .all(|service| service.running_tasks().next().is_none())
+}
+
 /// Whether an image's name is one of Traefik's.
 pub fn is_traefiks_image(image: &str) -> bool {
     image
@@ -50,7 +58,7 @@ pub trait Role {
     /// Whether one of its labels begins with this.
     fn has_label(&self, prefix: &str) -> bool;
     /// Whether an update leaves it without a task for a moment.
-    fn is_down_in_updates(&self, nodes: &[Node]) -> bool;
+    fn is_down_in_updates(&self) -> bool;
     /// Whether it serves nobody, although it should.
     fn is_down(&self) -> bool;
     /// Whether it lacks tasks only because we are replacing them. An interrupted command leaves it in that state.
@@ -72,17 +80,17 @@ impl Role for Workload {
         self.spec().labels.keys().any(|key| key.starts_with(prefix))
     }
 
-    fn is_down_in_updates(&self, nodes: &[Node]) -> bool {
-        let (spec, is_steered) = (
-            self.intended_spec(),
-            self.pauses_nodes(nodes, Method::Rolling),
-        );
-        let config = spec.update_config.as_ref();
-        let at_once = config
-            .filter(|_| !is_steered)
-            .map_or(1, |config| config.parallelism);
-        (config.is_none_or(|config| config.order != "start-first")
-            || self.must_stop_first(is_steered))
+    fn is_down_in_updates(&self) -> bool {
+        let config = self
+            .intended_spec()
+            .update_config
+            .unwrap_or_else(UpdateConfig::implied);
+        let at_once = if self.is_crowded() {
+            1
+        } else {
+            config.parallelism
+        };
+        (config.order != "start-first" || self.is_crowded())
             && !self.is_periodic()
             && !self.has_finished()
             && self.desired_tasks() > 0

@@ -2,8 +2,10 @@
 //!
 //! A stage changes nothing once it is done, so a resumed migration repeats them all.
 
-use anyhow::Result;
-use overlay_docker::replacement::{self, Replacement, Saved, Step, Workload};
+use std::collections::BTreeMap;
+
+use anyhow::{Result, ensure};
+use overlay_docker::replacement::{self, Homes, Replacement, Saved, Step, Workload};
 use overlay_docker_api::{Attachment, Network, Node, ServiceSpec};
 
 use super::service::Role as _;
@@ -14,7 +16,7 @@ const TRAEFIK_LABELS: [&str; 2] = ["traefik.docker.network", "traefik.swarm.netw
 /// One round of updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Records the nodes that have the tasks' data.
+    /// Labels the services.
     Prepare,
     /// Adds the next network.
     Connect,
@@ -22,7 +24,7 @@ pub enum Stage {
     Redirect,
     /// Removes the previous network.
     Disconnect,
-    /// Swaps the networks, and stops all tasks.
+    /// Swaps the networks, and stops all tasks. A service that would lose its nodes that way is updated instead.
     Stop,
     /// Swaps the networks, and starts the tasks again.
     Start,
@@ -50,6 +52,12 @@ pub struct Leg<'a> {
     pub has_traefik: bool,
     /// Whether the operator accepts that tasks run again which should run only once.
     pub may_repeat: bool,
+    /// Whether the services are stopped meanwhile.
+    pub pauses: bool,
+    /// The services that must stay pinned to their nodes, by name.
+    pub homes: &'a BTreeMap<String, Homes>,
+    /// The services as they were when the command began, sorted by name.
+    pub initial: &'a [Workload],
 }
 
 impl Stage {
@@ -88,51 +96,103 @@ impl Leg<'_> {
         service: &'w Workload,
         nodes: &[Node],
     ) -> Result<Step<'w>> {
-        if stage == Stage::Finish {
-            return replacement::finish(service, nodes);
+        let name = service.name();
+        let step = self.next_step(stage, service, nodes)?;
+        if !matches!(step, Step::Update(_)) || service.has_finished() {
+            return Ok(step);
         }
-        let intended = service.intended_spec();
+        // In a pause, the other services must not wait for somebody's release.
+        if (!self.pauses || stage == Stage::Finish) && service.is_being_released() {
+            return Ok(Step::Wait);
+        }
+        if stage.replaces_tasks() {
+            ensure!(
+                !self.homes.contains_key(name) || service.is_pinned(nodes),
+                "service '{name}' is no longer pinned to its nodes, because it was changed, or a node was: pin it again"
+            );
+            ensure!(
+                self.pauses || !service.has_failed_release(),
+                "the last update of service '{name}' has failed: roll it back or repair it"
+            );
+        }
+        Ok(step)
+    }
+
+    /// Whether a service or one of its tasks is on a previous network.
+    pub fn is_behind(&self, service: &Workload) -> bool {
+        let is_on =
+            |id| service.spec().is_on(id) || service.live_tasks().any(|task| task.is_on(id));
+        self.hops.iter().any(|hop| is_on(&hop.from.id))
+    }
+
+    /// Whether a service had finished when the command began.
+    pub fn had_finished(&self, service: &Workload) -> bool {
+        let found = self
+            .initial
+            .binary_search_by_key(&service.name(), Workload::name);
+        found.is_ok_and(|index| self.initial[index].has_finished())
+    }
+
+    fn next_step<'w>(
+        &self,
+        stage: Stage,
+        service: &'w Workload,
+        nodes: &[Node],
+    ) -> Result<Step<'w>> {
+        if stage == Stage::Finish {
+            // The label lets a later command go on with a service that has failed.
+            let is_done =
+                !self.is_behind(service) && (!service.is_stopped() || service.has_finished());
+            return Ok(if is_done {
+                replacement::finish(service)
+            } else {
+                Step::Done
+            });
+        }
+        let keeps_running = service.must_move_one_by_one(nodes) && !service.is_stopped();
         let is_due = |hop: &&Hop| {
-            intended.is_on(&hop.from.id)
-                || stage == Stage::Stop && service.spec().is_on(&hop.from.id)
-                || stage == Stage::Start && service.is_stopped()
+            service.spec().is_on(&hop.from.id) || stage == Stage::Start && service.is_stopped()
         };
         // A finished service has no connections to keep, so it needs only one update.
         let stage = match stage {
             Stage::Connect if service.has_finished() => Stage::Disconnect,
             stage => stage,
         };
+        let hop = self.hops.iter().find(is_due);
+        let replacement = Replacement {
+            network: hop.map_or("", |hop| &hop.name),
+            may_repeat: self.may_repeat,
+            insists: self.pauses && keeps_running,
+            had_finished: self.had_finished(service),
+        };
         let mut step = Step::Done;
-        if let Some(hop) = self.hops.iter().find(is_due) {
-            let replacement = Replacement {
-                network: &hop.name,
-                nodes,
-                may_repeat: self.may_repeat,
-            };
+        if let Some(hop) = hop {
             step = replacement.replace_tasks(service, |spec, saved| {
-                // This takes over from a restart, whose end would release the tasks.
+                // This takes over from a restart of an earlier release.
                 if saved.is_restart() && stage.replaces_tasks() {
                     saved.network.clone_from(&hop.name);
                 }
                 self.direct_traefik(stage, service, spec, saved);
                 self.change_networks(stage, spec);
                 match stage {
-                    Stage::Stop => saved.stopped = Some(spec.replicas().unwrap_or(0)),
+                    Stage::Stop if !keeps_running => {
+                        saved.stopped = Some(spec.replicas().unwrap_or(0))
+                    }
                     Stage::Start => saved.stopped = None,
                     _ => {}
                 }
             })?;
         }
         Ok(match step {
-            Step::Done if stage.replaces_tasks() && stage != Stage::Stop => {
-                replacement::resume(service)
+            Step::Done if stage.replaces_tasks() && (stage != Stage::Stop || keeps_running) => {
+                replacement.follow_up(service)?
             }
             step => step,
         })
     }
 
     /// Keeps the order of the networks, or the next deployment would replace the tasks.
-    fn change_networks(&self, stage: Stage, spec: &mut ServiceSpec) {
+    pub fn change_networks(&self, stage: Stage, spec: &mut ServiceSpec) {
         let mut networks = Vec::new();
         for own in spec.attachments() {
             let hop = self

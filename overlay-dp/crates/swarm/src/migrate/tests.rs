@@ -1,9 +1,10 @@
 //! The stages and their order, without Docker.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use overlay_api::consent::RiskKind;
-use overlay_docker::replacement::{Method, SAVED_LABEL, Step, Workload};
+use overlay_docker::replacement::{Gate, Homes, SAVED_LABEL, Step, Workload};
 use overlay_docker_api::{Network, Node, TaskState};
 use serde_json::{Value, from_value, json};
 
@@ -37,10 +38,10 @@ fn service(name: &str, nodes: &[&str], changes: &[(&str, Value)]) -> Workload {
     }
 }
 
-/// None is active, so no task is steered. The tests of `replacement` cover that.
 fn nodes() -> [Node; 3] {
     ["a", "b", "c"].map(|id| Node {
         id: id.to_owned(),
+        is_active: true,
         ..Node::default()
     })
 }
@@ -65,10 +66,14 @@ fn hops() -> [Hop; 2] {
 }
 
 fn leg(hops: &[Hop]) -> Leg<'_> {
+    static NO_HOMES: BTreeMap<String, Homes> = BTreeMap::new();
     Leg {
         hops,
         has_traefik: true,
         may_repeat: false,
+        pauses: false,
+        homes: &NO_HOMES,
+        initial: &[],
     }
 }
 
@@ -80,7 +85,7 @@ fn pass(service: &mut Workload, hops: &[Hop], stages: &[Stage]) -> Vec<Value> {
             let Step::Update(update) = leg(hops).step(*stage, service, &nodes()).unwrap() else {
                 break;
             };
-            assert!(attempt < 2, "{stage:?} doesn't end");
+            assert!(attempt < 3, "{stage:?} doesn't end");
             let spec = update.spec().clone();
             restarts.extend(
                 (!spec.attachments().eq(service.spec().attachments())).then(|| json!(spec)),
@@ -223,7 +228,7 @@ fn a_service_that_goes_down_is_updated_alone() {
     let batches = |stage| {
         let mut pending = Vec::from_iter(&all);
         Vec::from_iter(std::iter::from_fn(|| {
-            let batch = names(next_batch(stage, pending.clone(), &[], &[], Duration::ZERO));
+            let batch = names(next_batch(stage, pending.clone(), &[], Duration::ZERO));
             pending.retain(|service| !batch.contains(service.name()));
             (!batch.is_empty()).then_some(batch)
         }))
@@ -249,13 +254,7 @@ fn a_service_that_goes_down_is_updated_alone() {
         (Stage::Start, &all[3], &starting, 60, true),
         (Stage::Start, &all[3], &all[1], 0, true),
     ] {
-        let batch = next_batch(
-            stage,
-            vec![pending],
-            &[busy],
-            &[],
-            Duration::from_secs(seconds),
-        );
+        let batch = next_batch(stage, vec![pending], &[busy], Duration::from_secs(seconds));
         assert_eq!(
             batch.len(),
             usize::from(goes_on),
@@ -265,16 +264,106 @@ fn a_service_that_goes_down_is_updated_alone() {
 }
 
 #[test]
+fn a_service_with_dockers_socket_stops_first_and_starts_last() {
+    let socket = json!([{"Type": "bind", "Source": "/var/run/docker.sock", "ReadOnly": true}]);
+    let cleaner = service(
+        "cleaner",
+        &["a"],
+        &[("Spec/TaskTemplate/ContainerSpec/Mounts", socket)],
+    );
+    let mut all = stack();
+    for (stage, is_first) in [
+        (Stage::Stop, true),
+        (Stage::Start, false),
+        (Stage::Connect, false),
+    ] {
+        for other in &all {
+            let batch = names(next_batch(
+                stage,
+                vec![&cleaner, other],
+                &[],
+                Duration::ZERO,
+            ));
+            assert_eq!(batch, if is_first { "cleaner" } else { other.name() });
+        }
+    }
+    for (state, starts) in [(TaskState::Preparing, false), (TaskState::Starting, true)] {
+        all[0].history[0].status.state = state;
+        let batch = next_batch(
+            Stage::Start,
+            vec![&cleaner],
+            &[&all[0]],
+            Duration::from_secs(500),
+        );
+        assert_eq!(batch.len(), usize::from(starts));
+    }
+}
+
+#[test]
+fn replicas_that_fill_their_nodes_never_stop_together() {
+    let placement = ("Spec/TaskTemplate/Placement", json!({"MaxReplicas": 1}));
+    let mut store = service(
+        "store",
+        &["a", "b", "c"],
+        &[volume("rows"), placement.clone()],
+    );
+    let specs = migrate(&mut store, true);
+    assert_eq!(specs.len(), 2);
+    for spec in specs {
+        assert_eq!(
+            (&spec["TaskTemplate"]["Placement"], &spec["UpdateConfig"]),
+            (&placement.1, &Value::Null)
+        );
+    }
+}
+
+#[test]
+fn a_rolling_migration_leaves_the_update_settings_alone() {
+    let config = json!({"Parallelism": 1, "Order": "start-first", "FailureAction": "rollback"});
+    let mut site = service(
+        "site",
+        &["a", "b"],
+        &[("Spec/UpdateConfig", config.clone())],
+    );
+    assert!(
+        migrate(&mut site, false)
+            .iter()
+            .all(|spec| spec["UpdateConfig"] == config)
+    );
+}
+
+#[test]
+fn somebody_elses_change_holds_up_or_ends_a_services_migration() {
+    let (hops, homes) = (hops(), [("db".to_owned(), Homes::new())].into());
+    let leg = Leg {
+        homes: &homes,
+        ..leg(&hops[..1])
+    };
+    let placement = (
+        "Spec/TaskTemplate/Placement/Constraints",
+        json!(["node.id==b"]),
+    );
+    let mut db = service("db", &["b"], &[volume("rows"), placement]);
+    pass(&mut db, &hops[..1], &[Stage::Prepare]);
+    let outcome = |db: &Workload| match leg.step(Stage::Connect, db, &nodes()) {
+        Ok(step) => format!("{step:?}"),
+        Err(error) => error.to_string(),
+    };
+    assert!(outcome(&db).starts_with("Update"));
+    let mut released = db.clone();
+    released.service.spec.task_template.container_spec.image = "broken".to_owned();
+    for (state, words) in [("updating", "Wait"), ("paused", "has failed")] {
+        released.service.update_status.state = state.to_owned();
+        assert!(outcome(&released).contains(words), "{}", outcome(&released));
+    }
+    db.service.spec.task_template.placement = None;
+    assert!(outcome(&db).contains("no longer pinned"));
+}
+
+#[test]
 fn a_task_that_runs_once_is_refused() {
     let condition = |name: &str| ("Spec/TaskTemplate/RestartPolicy/Condition", json!(name));
-    let risks = |service: &Workload| {
-        Vec::from_iter(
-            service
-                .risks(&[], Method::Pause)
-                .iter()
-                .map(|risk| risk.kind),
-        )
-    };
+    let risks = |service: &Workload| Vec::from_iter(service.repetition().map(|risk| risk.kind));
     assert_eq!(
         risks(&service("bills", &["a"], &[condition("none")])),
         [RiskKind::RepeatedTasks]
@@ -296,6 +385,29 @@ fn a_task_that_runs_once_is_refused() {
 }
 
 #[test]
+fn a_finished_service_that_a_deployment_has_run_again_still_counts_as_finished() {
+    let condition = (
+        "Spec/TaskTemplate/RestartPolicy/Condition",
+        json!("on-failure"),
+    );
+    let (hops, mut setup) = (&hops()[..1], service("setup", &["a"], &[condition]));
+    pass(&mut setup, hops, &[Stage::Prepare]);
+    setup.history[0].status.state = TaskState::Complete;
+    assert!(leg(hops).step(Stage::Stop, &setup, &nodes()).is_err());
+    let initial = &[setup.clone()];
+    let step = Leg {
+        initial,
+        ..leg(hops)
+    }
+    .step(Stage::Stop, &setup, &nodes());
+    let Ok(Step::Update(update)) = step else {
+        panic!("{step:?}");
+    };
+    setup.service.spec = update.spec().clone();
+    assert!(setup.is_held_as_finished());
+}
+
+#[test]
 fn a_finished_service_only_gets_its_spec_back_once_its_new_task_is_complete() {
     for (pauses, is_complete) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut setup = service(
@@ -312,12 +424,17 @@ fn a_finished_service_only_gets_its_spec_back_once_its_new_task_is_complete() {
         let mut specs = pass(&mut setup, &hops[..1], there);
         specs.extend(pass(&mut setup, &hops[1..], &back[..back.len() - 1]));
         assert_eq!(specs.len(), 2);
-        assert!(
-            specs
-                .iter()
-                .all(|spec| spec["TaskTemplate"].to_string().contains("overlay-dp-gate"))
-        );
+        assert!(specs.iter().all(|spec| {
+            spec["TaskTemplate"]
+                .to_string()
+                .contains("stopped-for-migration")
+        }));
         if is_complete {
+            let update = Gate::of(&setup)
+                .unwrap()
+                .enter(&nodes()[0], |_| {})
+                .unwrap();
+            setup.service.spec = update.spec().clone();
             setup.history[0].spec = setup.spec().task_template.clone();
         }
         pass(&mut setup, &hops[1..], &[Stage::Finish]);

@@ -18,8 +18,8 @@ use overlay_api::client::{agent_runs, agent_version, call, fetch};
 use overlay_api::findings::check_host;
 use overlay_api::{AgentVersion, Instance};
 use overlay_core::model::ServicePort;
+use overlay_docker::StaleCopies;
 use overlay_docker::installation::NAME;
-use overlay_docker::replacement::window;
 use overlay_docker_api::{Client, Mount, SWARM_DRIVER};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -30,7 +30,7 @@ use crate::address::Addresses;
 use containers::{Destination, Phase, Plain};
 use stand_ins::StandIns;
 use tunnels::{Tunnel, TunnelProbe};
-use volumes::{find_anonymous_volumes, last_change};
+use volumes::{inspect_mounts, last_change};
 
 /// How long the agent may take for a request that involves no other host.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +52,9 @@ pub enum Work {
         networks: Vec<Destination>,
         /// The mounts in which to look for data, by the service's name.
         mounts: BTreeMap<String, Vec<Mount>>,
+        /// The references of the images to look for.
+        #[serde(default)]
+        images: BTreeSet<String>,
     },
     /// Checks that the packets of Docker's driver arrive from the other nodes.
     Probe(TunnelProbe),
@@ -64,7 +67,7 @@ pub enum Work {
     /// Finds the node's unused copies of the networks with these ids.
     FindCopies(Vec<String>),
     /// Deletes its copies of removed networks.
-    PruneCopies(copies::StaleCopies),
+    PruneCopies(StaleCopies),
     /// Leaves published ports to Docker's ingress.
     Release {
         /// The ids of our networks that Swarm has removed.
@@ -72,8 +75,6 @@ pub enum Work {
         /// The ports.
         ports: Vec<ServicePort>,
     },
-    /// On a manager, pauses nodes until the waiting tasks have their own.
-    PlaceTasks,
     /// Creates the containers that keep finished tasks from running again.
     CreateStandIns(StandIns),
     /// Removes these containers.
@@ -105,6 +106,12 @@ pub struct Findings {
     /// The same volumes, each as the service's name and its own.
     #[serde(default)]
     pub anonymous_volume_ids: BTreeSet<(String, String)>,
+    /// By the name of each service that runs here: the paths in its task that lead to a network file system.
+    #[serde(default)]
+    pub remote_mounts: BTreeMap<String, BTreeSet<String>>,
+    /// Those of the images that it has.
+    #[serde(default)]
+    pub images: BTreeSet<String>,
     /// The senders whose probes have not arrived.
     pub unheard: Vec<(IpAddr, Tunnel)>,
     /// The ids of the networks of which it keeps an unused copy.
@@ -123,14 +130,23 @@ impl Work {
             anyhow::Ok(addresses.of_dockers_driver())
         };
         match self {
-            Work::Survey { networks, mounts } => {
+            Work::Survey {
+                networks,
+                mounts,
+                images,
+            } => {
                 findings.address = address().await?;
                 findings.is_plugin_enabled = client
                     .plugin(SWARM_DRIVER)
                     .await?
                     .map(|plugin| plugin.enabled);
                 findings.containers = containers::survey(client, networks).await?;
-                find_anonymous_volumes(client, &mut findings).await?;
+                inspect_mounts(client, &mut findings).await?;
+                for image in images {
+                    findings
+                        .images
+                        .extend(client.image(image).await?.map(|_| image.clone()));
+                }
                 for (service, mounts) in mounts {
                     // Without an entry, this node counts as not checked.
                     if let Ok(changed) = last_change(client, mounts).await {
@@ -152,7 +168,6 @@ impl Work {
             Work::Release { removed, ports } => {
                 overlay_agent::release_swarm_networks(instance, removed, ports).await?
             }
-            Work::PlaceTasks => window::open(client).await?,
             Work::CreateStandIns(stand_ins) => stand_ins.create(client).await?,
             Work::RemoveStandIns(stand_ins) => stand_ins.remove(client).await?,
             Work::Verify => {

@@ -30,15 +30,17 @@ impl StandIns {
         spec.host_config.network_mode = "none".to_owned();
         spec.host_config.log_config.driver = "none".to_owned();
         for name in self.own_names(client).await? {
-            let id = &match client.container_named(name).await? {
-                Some(existing) => {
+            // An interrupted command may have created it.
+            let id = &match client.create_container(name, &spec).await {
+                Ok(id) => id,
+                Err(error) => {
+                    let existing = client.container_named(name).await?.ok_or(error)?;
                     ensure!(
                         existing.labels.contains_key(STEP),
                         "the task {name} has its container already"
                     );
                     existing.id
                 }
-                None => client.create_container(name, &spec).await?,
             };
             client.control(id, "start").await?;
             let status = wait(REACTION_TIMEOUT, async || {

@@ -1,25 +1,38 @@
 //! Looks for data in a node's volumes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use anyhow::Result;
-use overlay_docker_api::{Client, Mount, SERVICE_NAME_LABEL};
+use overlay_docker_api::{Client, Mount, SERVICE_NAME_LABEL, is_network_file_system};
 
 use super::Findings;
 
 /// The number of files of a volume whose times are read.
 const MAX_FILES: usize = 10_000;
 
-/// Adds the running tasks' anonymous volumes that have files.
-pub async fn find_anonymous_volumes(client: &Client, found: &mut Findings) -> Result<()> {
+/// Adds the running tasks' anonymous volumes that have files, and their mounts of network file systems.
+pub async fn inspect_mounts(client: &Client, found: &mut Findings) -> Result<()> {
     let daemon = client.daemon().await?;
     for task in client
         .containers(&[("is-task", "true"), ("status", "running")])
         .await?
     {
+        if let Some(service) = task
+            .labels
+            .get(SERVICE_NAME_LABEL)
+            .filter(|_| !task.mounts.is_empty())
+            && let Some(container) = client.container(&task.id).await?
+        {
+            // Unlike statfs, this doesn't wait for a server. A table that can't be read shows no remote mounts.
+            let table = fs::read_to_string(format!("/proc/{}/mounts", container.state.pid));
+            found
+                .remote_mounts
+                .insert(service.clone(), remote_mounts(&table.unwrap_or_default()));
+        }
         for mount in task.mounts {
             // Docker gives such a volume a random id as its name.
             if mount.name.len() == 64
@@ -38,6 +51,16 @@ pub async fn find_anonymous_volumes(client: &Client, found: &mut Findings) -> Re
         }
     }
     Ok(())
+}
+
+/// The mount points of network file systems in a table like /proc/mounts.
+fn remote_mounts(table: &str) -> BTreeSet<String> {
+    let remote = table.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(1);
+        let path = fields.next()?;
+        is_network_file_system(fields.next()?).then(|| path.replace("\\040", " "))
+    });
+    remote.collect()
 }
 
 /// The last change of a file in these mounts, or `None` if this node has none.
@@ -78,10 +101,20 @@ fn newest_file(path: PathBuf) -> io::Result<Option<SystemTime>> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
+    use std::fs::File;
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn only_network_file_systems_are_remote() {
+        let table = ":/export /shared nfs4 rw 0 0\n/dev/sda1 /data ext4 rw 0 0\n\
+                     store:/v /my\\040files fuse.glusterfs rw 0 0\npool /media fuse.mergerfs rw 0 0\n";
+        assert_eq!(
+            Vec::from_iter(remote_mounts(table)),
+            ["/my files", "/shared"]
+        );
+    }
 
     #[test]
     fn only_files_count_as_data() {

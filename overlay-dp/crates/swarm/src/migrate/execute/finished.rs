@@ -1,172 +1,199 @@
 //! Takes the finished services through their [gates](Gate).
+//!
+//! Swarm allocates no network whose subnet overlaps another's, and schedules no task of such a network. So a gate is a
+//! tiny network that is created before the final one. Removing it opens the gate, and changes no node.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay_docker::replacement::{Gate, Workload};
-use overlay_docker_api::{Node, ServiceTask};
+use overlay_docker_api::{Network, Node, ServiceTask};
 
 use super::{Execution, run_everywhere, warn};
-use crate::migrate::service;
-use crate::migrate::stage::Hop;
+use crate::migrate::network::{self, gate_name};
+use crate::migrate::service::{self, names};
+use crate::migrate::stage::{Hop, Stage};
 use crate::work::Work;
 use crate::work::stand_ins::StandIns;
-use crate::{REACTION_TIMEOUT, wait};
+use crate::{REACTION_TIMEOUT, none_left, wait};
 
-/// How long Swarm may take to assign tasks once their gate is open.
-const ASSIGN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long Swarm may take to create the tasks of an update.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Execution<'_> {
-    /// A service that doesn't pass its gate stays stopped, and doesn't hold up the migration.
-    pub(super) async fn pass_gates(&self, hops: &[Hop]) -> Result<()> {
-        let client = self.nodes.client;
-        for service in
-            service::on_networks(client, &self.leg(hops).networks(), &client.nodes().await?).await?
-        {
-            let Some(gate) = Gate::of(&service) else {
-                continue;
-            };
-            let name = service.name();
-            if service.can_stay_finished(self.nodes.has_image()) {
-                eprintln!("marking the new tasks of {name} as finished");
-                let mut passed = self.pass_gate(name).await;
-                // Another update of the service may have stranded its tasks.
-                if passed.is_err() {
-                    let (latest, _) = self.read_service(name).await?;
-                    gate_of(&latest)?.renew()?.apply(client).await?;
-                    passed = self.pass_gate(name).await;
-                }
-                warn(passed.with_context(|| format!("can't mark the tasks of {name} as finished")));
+    /// Creates those final networks that have finished services, behind gates, and gives these services' tasks their
+    /// stand-ins. A service for which that fails stays stopped, and doesn't hold up the migration.
+    pub(super) async fn pass_gates(&self, temporaries: &[Network]) -> Result<()> {
+        let (client, nodes) = (self.nodes.client, self.nodes.client.nodes().await?);
+        let mut services =
+            service::on_networks(client, &Vec::from_iter(temporaries), &nodes).await?;
+        services.retain(|service| self.has_gate(service, &nodes));
+        for (one, temporary) in self.plan.moves.iter().zip(temporaries) {
+            if services
+                .iter()
+                .any(|service| service.spec().is_on(&temporary.id))
+                && network::find(client, one.name()).await?.is_none()
+                && let Some(request) = network::gate_request(&one.wanted, temporary)
+            {
+                // An interrupted command may have left the gate without the final network.
+                network::create(client, &request).await?;
+                network::request_if_missing(client, &one.wanted).await?;
             }
-            self.close_gate(&gate).await?;
-            warn(self.remove_stand_ins(name).await);
+        }
+        let (mut hops, mut closed) = (Vec::new(), Vec::new());
+        for (one, from) in self.plan.moves.iter().zip(temporaries) {
+            let to = network::find(client, one.name()).await?;
+            if let Some(to) = to.filter(|to| to.driver.is_empty())
+                && network::find(client, &gate_name(one.name()))
+                    .await?
+                    .is_some()
+            {
+                closed.extend([from.clone(), to.clone()]);
+                hops.push(Hop {
+                    name: one.name().to_owned(),
+                    from: from.clone(),
+                    to,
+                });
+            }
+        }
+        if !hops.is_empty() {
+            let mut services =
+                service::on_networks(client, &Vec::from_iter(&closed), &nodes).await?;
+            services.retain(|service| self.has_gate(service, &nodes));
+            eprintln!("marking the new tasks of {} as finished", names(&services));
+            for service in &services {
+                if let Err(error) = self.pass_gate(service.name(), &hops, temporaries).await {
+                    eprintln!(
+                        "warning: can't mark the tasks of {} as finished: {error:#}",
+                        service.name()
+                    );
+                    self.withdraw(service.name()).await?;
+                }
+            }
+        }
+        self.remove_gates().await
+    }
+
+    /// Opens the gates. The tasks behind them must have their stand-ins, or be withdrawn.
+    pub(super) async fn remove_gates(&self) -> Result<()> {
+        for one in &self.plan.moves {
+            if let Some(gate) = network::find(self.nodes.client, &gate_name(one.name())).await? {
+                network::remove(self.nodes.client, &gate).await?;
+            }
         }
         Ok(())
     }
 
-    async fn pass_gate(&self, name: &str) -> Result<()> {
-        let client = self.nodes.client;
-        let (service, nodes) = self.read_service(name).await?;
-        let gate = gate_of(&service)?;
-        if let Some(value) = gate.label_value().filter(|_| !gate.is_passed(&nodes)) {
-            if service.spec().replicas().is_some() {
-                self.complete_replicas(name, value).await?;
-            } else {
-                for node in gate.candidates(&nodes) {
-                    client
-                        .set_node_label(&node.id, &gate.label_key(), Some(value))
-                        .await?;
-                }
-                self.wait_for(name, ASSIGN_TIMEOUT, |gate, nodes| {
-                    gate.has_all_tasks(nodes)
-                })
-                .await?;
+    /// Waits until Docker has taken the stand-ins for the tasks' containers, and then removes them.
+    pub(super) async fn remove_stand_ins(&self, hops: &[Hop]) -> Result<()> {
+        let (client, leg) = (self.nodes.client, self.leg(hops));
+        let (nodes, mut services) = (client.nodes().await?, Vec::new());
+        let ended = wait(REACTION_TIMEOUT, async || {
+            services = service::on_networks(client, &leg.networks(), &nodes).await?;
+            services.retain(|service| self.has_gate(service, &nodes));
+            let left = services.iter().filter(|service| service.is_passing_gate());
+            Ok(none_left("the end of the tasks of", &names(left)))
+        });
+        warn(ended.await);
+        let mut stand_ins = StandIns::default();
+        for service in &services {
+            for task in service
+                .history
+                .iter()
+                .filter(|task| task.has_ended() && service.is_latest(task))
+            {
+                let names = stand_ins.names.entry(task.node_id.clone()).or_default();
+                names.push(container_name(service.name(), task));
             }
-        }
-        self.close_gate(&gate).await?;
-        self.wait_for(name, REACTION_TIMEOUT, |gate, nodes| gate.is_passed(nodes))
-            .await
-            .map(drop)
-    }
-
-    /// The gate only opens on a node that has a stand-in for each task.
-    async fn complete_replicas(&self, name: &str, value: &str) -> Result<()> {
-        let client = self.nodes.client;
-        let (service, nodes) = self
-            .wait_for(name, ASSIGN_TIMEOUT, |gate, nodes| {
-                gate.has_all_tasks(nodes)
-            })
-            .await?;
-        let gate = gate_of(&service)?;
-        let node = self
-            .nodes
-            .reachable(gate.candidates(&nodes))
-            .next()
-            .context("no node can take its tasks")?;
-        let stand_ins = StandIns {
-            image: self.nodes.image().unwrap_or_default().to_owned(),
-            names: [(
-                node.id.clone(),
-                service
-                    .unplaced_tasks()
-                    .map(|task| container_name(name, task))
-                    .collect(),
-            )]
-            .into(),
-        };
-        run_everywhere(
-            self.nodes,
-            &Work::CreateStandIns(stand_ins),
-            [node],
-            REACTION_TIMEOUT,
-        )
-        .await?;
-        client
-            .set_node_label(&node.id, &gate.label_key(), Some(value))
-            .await?;
-        wait(ASSIGN_TIMEOUT, async || {
-            let (latest, _) = self.read_service(name).await?;
-            let is_parked = latest.unplaced_tasks().next().is_none()
-                && gate_of(&latest)?.park()?.apply(client).await?;
-            Ok(is_parked
-                .then_some(())
-                .ok_or_else(|| format!("a node for the tasks of {name}")))
-        })
-        .await
-    }
-
-    async fn close_gate(&self, gate: &Gate<'_>) -> Result<()> {
-        let (client, key) = (self.nodes.client, gate.label_key());
-        for node in client
-            .nodes()
-            .await?
-            .iter()
-            .filter(|node| node.labels.contains_key(&key))
-        {
-            client.set_node_label(&node.id, &key, None).await?;
-        }
-        Ok(())
-    }
-
-    async fn remove_stand_ins(&self, name: &str) -> Result<()> {
-        let ((service, nodes), mut stand_ins) =
-            (self.read_service(name).await?, StandIns::default());
-        for task in service
-            .history
-            .iter()
-            .filter(|task| task.slot > 0 && task.has_ended())
-        {
-            stand_ins
-                .names
-                .entry(task.node_id.clone())
-                .or_default()
-                .push(container_name(name, task));
         }
         let used = self
             .nodes
             .reachable(&nodes)
             .filter(|node| stand_ins.names.contains_key(&node.id));
+        let work = Work::RemoveStandIns(stand_ins.clone());
+        if !stand_ins.names.is_empty() {
+            warn(run_everywhere(self.nodes, &work, used, REACTION_TIMEOUT).await);
+        }
+        Ok(())
+    }
+
+    fn has_gate(&self, service: &Workload, nodes: &[Node]) -> bool {
+        service.can_stay_finished(self.nodes.has_image())
+            && Gate::of(service).is_some_and(|gate| !gate.candidates(nodes).is_empty())
+    }
+
+    async fn pass_gate(&self, name: &str, hops: &[Hop], temporaries: &[Network]) -> Result<()> {
+        let (client, mut entered) = (self.nodes.client, None);
+        let stand_ins = wait(CREATION_TIMEOUT, async || {
+            let (service, nodes) = self.read_service(name).await?;
+            let gate = Gate::of(&service).context("it was deployed or run again")?;
+            let (candidates, tasks) = (gate.candidates(&nodes), service.current_tasks());
+            let tasks = Vec::from_iter(tasks.filter(|task| service.is_latest(task)));
+            let Some(replicas_node) = &entered else {
+                let node = self
+                    .nodes
+                    .reachable(candidates)
+                    .next()
+                    .context("no node can take its tasks")?;
+                let update = gate.enter(node, |spec| {
+                    self.leg(hops).change_networks(Stage::Start, spec)
+                })?;
+                let is_behind = temporaries
+                    .iter()
+                    .any(|network| update.spec().is_on(&network.id));
+                ensure!(!is_behind, "another of its networks has no gate");
+                entered = update.apply(client).await?.then(|| node.id.clone());
+                return Ok(Err(format!("the update of {name}")));
+            };
+            if tasks.len() < service.spec().replicas().unwrap_or(candidates.len()) {
+                return Ok(Err(format!("the tasks of {name}")));
+            }
+            let mut stand_ins = StandIns {
+                image: self.nodes.image().unwrap_or_default().to_owned(),
+                ..StandIns::default()
+            };
+            for task in tasks {
+                let node = if task.slot == 0 {
+                    &task.node_id
+                } else {
+                    replicas_node
+                };
+                stand_ins
+                    .names
+                    .entry(node.clone())
+                    .or_default()
+                    .push(container_name(name, task));
+            }
+            Ok(Ok(stand_ins))
+        });
+        let (stand_ins, nodes) = (stand_ins.await?, client.nodes().await?);
+        let used = nodes
+            .iter()
+            .filter(|node| stand_ins.names.contains_key(&node.id));
         run_everywhere(
             self.nodes,
-            &Work::RemoveStandIns(stand_ins.clone()),
+            &Work::CreateStandIns(stand_ins.clone()),
             used,
             REACTION_TIMEOUT,
         )
         .await
     }
 
-    async fn wait_for(
-        &self,
-        name: &str,
-        limit: Duration,
-        is_met: fn(&Gate, &[Node]) -> bool,
-    ) -> Result<(Workload, Vec<Node>)> {
-        wait(limit, async || {
-            let (service, nodes) = self.read_service(name).await?;
-            let is_met = is_met(&gate_of(&service)?, &nodes);
-            Ok(is_met
-                .then_some((service, nodes))
-                .ok_or_else(|| format!("the tasks of {name}")))
+    /// Replaces the tasks behind a gate with placeholders.
+    pub(super) async fn withdraw(&self, name: &str) -> Result<()> {
+        wait(REACTION_TIMEOUT, async || {
+            let (service, _) = self.read_service(name).await?;
+            let Some(update) = Gate::of(&service)
+                .map(Gate::withdraw)
+                .transpose()?
+                .flatten()
+            else {
+                return Ok(Ok(()));
+            };
+            if update.spec().task_template != service.spec().task_template {
+                update.apply(self.nodes.client).await?;
+            }
+            Ok(Err(format!("Swarm to withdraw the tasks of {name}")))
         })
         .await
     }
@@ -178,11 +205,10 @@ impl Execution<'_> {
     }
 }
 
-fn gate_of(service: &Workload) -> Result<Gate<'_>> {
-    Gate::of(service).with_context(|| format!("service '{}' was deployed again", service.name()))
-}
-
-/// The name under which Docker looks for a replica's container.
+/// The name under which Docker looks for a task's container.
 fn container_name(service: &str, task: &ServiceTask) -> String {
-    format!("{service}.{}.{}", task.slot, task.id)
+    match task.slot {
+        0 => format!("{service}.{}.{}", task.node_id, task.id),
+        slot => format!("{service}.{slot}.{}", task.id),
+    }
 }

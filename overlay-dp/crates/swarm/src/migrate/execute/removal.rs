@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use overlay_docker::DOCKERS_DRIVER;
+use overlay_docker::replacement::Workload;
+use overlay_docker::{DOCKERS_DRIVER, StaleCopies};
 use overlay_docker_api::Node;
 
 use super::{Execution, run_everywhere, warn};
@@ -15,7 +16,6 @@ use crate::migrate::plan::Plan;
 use crate::migrate::stage::Hop;
 use crate::work::Work;
 use crate::work::containers::Phase;
-use crate::work::copies::StaleCopies;
 use crate::{REACTION_TIMEOUT, names};
 
 /// How long a node may take to reject a task.
@@ -24,17 +24,38 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a node is told to delete its copies.
 const DELETION_ATTEMPTS: usize = 2;
+/// How often the removal of the old networks is tried, if a deployment keeps bringing services back to them.
+const REMOVAL_ATTEMPTS: usize = 4;
 
 impl Execution<'_> {
     /// Same as [`Execution::leave`], for networks whose names are needed again. If a node can't free a name, the
-    /// networks stay, so that the services can return to them. The way back goes on even then.
-    pub(super) async fn leave_old_networks(&self, hops: &[Hop]) -> Result<()> {
+    /// networks stay, so that the services can return to them. The way back goes on even then. `move_out` moves the
+    /// services that a deployment has brought back meanwhile.
+    pub(super) async fn leave_old_networks(
+        &self,
+        hops: &[Hop],
+        move_out: impl AsyncFn() -> Result<()>,
+    ) -> Result<()> {
         self.detach_containers(hops).await?;
         match self.delete_copies(hops).await {
             result if self.plan.migration.goes_back() => warn(result),
             result => result?,
         }
-        self.remove_networks(hops).await
+        let is_back =
+            |service: &Workload| hops.iter().any(|hop| service.spec().is_on(&hop.from.id));
+        let mut result = Ok(());
+        for attempt in 0..REMOVAL_ATTEMPTS {
+            if self.read_services(hops).await?.iter().any(is_back) {
+                move_out().await?;
+            } else if attempt > 0 {
+                break;
+            }
+            result = self.remove_networks(hops).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
     }
 
     /// Disconnects the plain containers from the previous networks, and removes these from Swarm and its nodes.
@@ -93,7 +114,17 @@ impl Execution<'_> {
                 eprintln!("deleting {copies}");
             }
             targets.extend(&suspects);
-            targets.retain(|node| node.takes_our_tasks() && (node.has_driver || !needs_plugin));
+            let is_treatable =
+                |node: &&Node| node.takes_our_tasks() && (node.has_driver || !needs_plugin);
+            let (treatable, away): (Vec<_>, Vec<_>) = targets.into_iter().partition(is_treatable);
+            targets = treatable;
+            if !away.is_empty() && hops.iter().any(|hop| hop.name == hop.from.name) {
+                eprintln!(
+                    "warning: {} may keep a copy of the old network, which blocks tasks there: if no \
+                     agent runs there, repeat this command when the node is back, or restart its Docker",
+                    names(away)
+                );
+            }
             if !targets.is_empty() {
                 let (client, name) = (self.nodes.client, self.plan.job_name());
                 warn(

@@ -12,14 +12,14 @@ use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
 use overlay_api::consent::{Risk, RiskKind};
 use overlay_core::model::overlap;
-use overlay_docker::replacement::Saved;
+use overlay_docker::replacement::{Saved, Workload};
 use overlay_docker::{DOCKERS_DRIVER, SWARM_DRIVER};
-use overlay_docker_api::{Network, Node};
+use overlay_docker_api::{Network, Node, SwarmService};
 
 use super::fixed_addresses::Pool;
 use super::network::{has_ipv6, temporary_name};
 use super::plan::{Move, Plan};
-use super::service::Role as _;
+use super::service::{Role as _, names};
 use crate::dispatch::nodes::Nodes;
 use crate::risks;
 use crate::survey::Survey;
@@ -107,19 +107,15 @@ impl Review {
             .iter()
             .filter(|service| Saved::of(service.spec()).is_none())
         {
-            self.risks.extend(service.risks(&plan.nodes, plan.method()));
+            self.risks.extend(service.repetition());
             if service.has_finished() && !service.can_stay_finished(nodes.has_image()) {
                 self.add_risk(RiskKind::FinishedTasks, service.describe_lasting_stop());
             }
         }
-        let others = risks::of_replacement(
-            nodes.client,
-            &plan.services,
-            &plan.nodes,
-            survey,
-            plan.method(),
-        );
+        let others = risks::of_replacement(nodes.client, &plan.services, survey, plan.method());
         self.risks.extend(others.await?);
+        let all = nodes.client.services(&[]).await?;
+        self.warnings.extend(describe_unpinned_others(plan, all));
         Ok(())
     }
 
@@ -272,6 +268,30 @@ impl Review {
             }
         }
     }
+}
+
+/// Swarm prefers the node with the fewest tasks, so a service that has always returned to its data may no longer do so.
+pub(super) fn describe_unpinned_others(plan: &Plan, all: Vec<SwarmService>) -> Option<String> {
+    let moving = BTreeSet::from_iter(plan.services.iter().map(Workload::name));
+    let mut others = Vec::from_iter(all.into_iter().map(|service| Workload {
+        service,
+        ..Workload::default()
+    }));
+    others.retain(|other| {
+        !moving.contains(other.name())
+            && other.desired_tasks() > 0
+            && !other.is_periodic()
+            && other.local_mounts().next().is_some()
+            && !other.is_pinned(&plan.nodes)
+    });
+    (!others.is_empty() && !moving.is_empty()).then(|| {
+        format!(
+            "these services don't move, but have local data and aren't pinned: {}; the migration changes \
+             the nodes' load, so Swarm may choose another node when one of their tasks fails: give them \
+             placement constraints",
+            names(&others)
+        )
+    })
 }
 
 /// Docker's driver takes an address for each node, and ours doesn't.

@@ -89,8 +89,38 @@ fn a_failing_service_ends_a_stage_sooner_than_a_slow_one() {
             "{update}"
         );
     }
-    assert_eq!(end_of_start(Patience::Strict, Some(1000), ""), (600, false));
+    assert_eq!(end_of_start(Patience::Strict, Some(1000), ""), (615, false));
+    assert_eq!(
+        end_of_start(Patience::Strict, Some(1000), "updating"),
+        (615, false)
+    );
+    assert_eq!(end_of_start(Patience::Continue, Some(5), ""), (100, true));
     assert_eq!(end_of_start(Patience::SkipFailing, Some(5), ""), (30, true));
+}
+
+#[test]
+fn a_task_that_crashes_soon_after_each_start_is_a_failure() {
+    for (lifetime, end, has_failed) in [(4, 98, true), (1000, 6, false)] {
+        let (mut all, hops) = ([service("web", &["a"], &[])], hops());
+        migrate(&mut all[0], true);
+        all[0].history[0].networks_attachments =
+            from_value(json!([{"Network": {"ID": "new"}}])).unwrap();
+        let mut rollout = Rollout::new(leg(&hops[1..]), Stage::Start, Patience::Continue);
+        let ended = (0..1000).find(|second| {
+            let task = &mut all[0].history[0];
+            task.id = (second / lifetime).to_string();
+            task.status.state = match second % lifetime {
+                0 => TaskState::Starting,
+                _ => TaskState::Running,
+            };
+            let round = rollout.next_round(&all, &nodes(), Duration::from_secs(*second));
+            round.unwrap().left.is_empty()
+        });
+        assert_eq!(
+            (ended, !rollout.skipped.is_empty()),
+            (Some(end), has_failed)
+        );
+    }
 }
 
 #[test]

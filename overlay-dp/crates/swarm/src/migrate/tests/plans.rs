@@ -6,7 +6,7 @@ use overlay_docker::{DOCKERS_DRIVER, IPV6_OPTION, SWARM_DRIVER};
 use super::*;
 use crate::Migration;
 use crate::migrate::plan::Plan;
-use crate::migrate::review::lack_of_addresses;
+use crate::migrate::review::{describe_unpinned_others, lack_of_addresses};
 
 fn networks() -> Vec<Network> {
     let all = [
@@ -118,4 +118,41 @@ fn the_way_back_needs_an_address_for_each_node() {
         plan.services = vec![service("web", &homes, &[])];
         assert_eq!(lack_of_addresses(&plan, &plan.moves[0]).is_none(), fits);
     }
+}
+
+#[test]
+fn the_plan_names_other_services_that_may_lose_their_data() {
+    let migration = to(SWARM_DRIVER, &["old"]);
+    let mut plan = Plan::derive(&migration, networks()).unwrap();
+    let pin = (
+        "Spec/TaskTemplate/Placement/Constraints",
+        json!(["node.id==a"]),
+    );
+    let all = [
+        service("moving", &["a"], &[volume("rows")]),
+        service("pinned", &["a"], &[volume("rows"), pin]),
+        service("stateless", &["a"], &[]),
+        service("unpinned", &["a"], &[volume("rows")]),
+    ];
+    (plan.nodes, plan.services) = (nodes().into(), all[..1].into());
+    let warning = describe_unpinned_others(&plan, all.map(|one| one.service).into()).unwrap();
+    assert!(warning.contains("aren't pinned: unpinned;"), "{warning}");
+}
+
+#[test]
+fn a_resumed_migration_only_asks_for_a_pin_that_was_lost_or_never_checked() {
+    let migration = to(SWARM_DRIVER, &["old"]);
+    let mut plan = Plan::derive(&migration, networks()).unwrap();
+    let mut all =
+        ["deployed", "lost", "shared"].map(|name| service(name, &["a"], &[volume("rows")]));
+    for service in &mut all[1..] {
+        pass(service, &hops()[..1], &[Stage::Prepare]);
+    }
+    (plan.nodes, plan.services) = (nodes().into(), all.into());
+    assert_eq!(plan.record_homes().len(), 3);
+    plan.moves[0].temporary = Some(Network::default());
+    plan.homes.insert("lost".to_owned(), Homes::new());
+    let risks = plan.record_homes();
+    let named = Vec::from_iter(risks.iter().filter_map(|risk| risk.text.split('\'').nth(1)));
+    assert_eq!(named, ["deployed", "lost"]);
 }
