@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use overlay_lab::{Background, check_signals};
 
-use super::observe::{Api, is_paused, text};
+use super::busy::Disturbance;
+use super::observe::{Api, text};
 use super::stack::{Service, Stack};
 use crate::docker::swarm::install::TIMEOUT;
 
@@ -19,6 +20,8 @@ pub struct Command {
     pub action: Action,
     /// When its first run is killed.
     pub kill: Option<KillPoint>,
+    /// What else happens during that run.
+    pub disturbance: Option<Disturbance>,
 }
 
 /// What a command does.
@@ -32,8 +35,8 @@ pub enum Action {
 /// The event after which a command is killed.
 #[derive(Clone, Copy, Debug)]
 pub enum KillPoint {
-    /// A node is paused for the nth time.
-    NodePause(usize),
+    /// The network exists that holds up the new tasks of finished services.
+    Gate,
     /// The stacks' services are updated for the nth time.
     ServiceUpdate(usize),
     /// The first network is gone.
@@ -120,9 +123,8 @@ impl KillPoint {
             let current = self.poll(manager)?;
             seen.extend(current.iter().cloned());
             let is_due = match self {
-                Self::NodePause(nth) | Self::ServiceUpdate(nth) => {
-                    seen.len() >= initial.len() + nth
-                }
+                Self::Gate => !current.is_empty(),
+                Self::ServiceUpdate(nth) => seen.len() >= initial.len() + nth,
                 Self::NetworkRemoval => !initial.is_subset(&current),
                 Self::Time(time) => started.elapsed() >= time,
             };
@@ -131,8 +133,7 @@ impl KillPoint {
                 break;
             }
             check_signals()?;
-            let is_brief = matches!(self, Self::NodePause(_));
-            std::thread::sleep(Duration::from_millis(if is_brief { 25 } else { 100 }));
+            std::thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
@@ -140,11 +141,11 @@ impl KillPoint {
     /// Returns one string for each watched object, which changes with each event.
     fn poll(self, manager: &Api) -> Result<BTreeSet<String>> {
         Ok(match self {
-            Self::NodePause(_) => manager
-                .list("/nodes")?
+            Self::Gate => manager
+                .networks()?
                 .iter()
-                .filter(|node| is_paused(node))
-                .map(|node| node["Version"].to_string())
+                .filter(|network| text(&network["Name"]).ends_with("-gate"))
+                .map(|network| network["Id"].to_string())
                 .collect(),
             Self::ServiceUpdate(_) => manager
                 .list("/services")?

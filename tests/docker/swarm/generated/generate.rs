@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
+use super::busy::Disturbance;
 use super::command::{Action, Command, KillPoint};
 use super::stack::{Plain, PlainKind, Service, Stack, Volume};
 use crate::docker::swarm::bed::DRIVER;
@@ -27,9 +28,6 @@ impl Round {
             .then(|| pick(rng, &[DRIVER, "overlay"]));
         let count = if rolling_to.is_some() { 2 } else { 5 };
         let mut stacks: Vec<Stack> = (seed..seed + limit.min(count)).map(stack).collect();
-        if rng.random_bool(0.4) {
-            compete_for_nodes(&mut stacks[0]);
-        }
         if rolling_to.is_none() && rng.random_bool(0.15) {
             stacks[0].services[0].stop_seconds = 20;
         }
@@ -46,13 +44,21 @@ impl Round {
             .random_bool(0.55)
             .then(|| rng.random_range(0..actions.len()));
         let services = stacks.iter().flat_map(Stack::servers).count();
-        let commands = actions
-            .into_iter()
-            .enumerate()
-            .map(|(index, action)| Command {
-                kill: (killed == Some(index)).then(|| kill_point(rng, &action, services)),
-                action,
+        let commands = actions.into_iter().enumerate().map(|(index, action)| {
+            let kill = (killed == Some(index)).then(|| kill_point(rng, &action, services));
+            let is_busy = kill.is_none() && matches!(action, Action::Migrate { .. });
+            let disturbance = is_busy.then(|| Disturbance {
+                other: format!("seed{seed}-other{index}"),
+                redeployed: rng.random_range(0..stacks.len()),
+                delay: Duration::from_millis(rng.random_range(0..25_000)),
+                has_election: rng.random_bool(0.3),
             });
+            Command {
+                action,
+                kill,
+                disturbance,
+            }
+        });
         Self {
             commands: commands.collect(),
             stacks,
@@ -62,11 +68,11 @@ impl Round {
 
 fn kill_point(rng: &mut StdRng, action: &Action, services: usize) -> KillPoint {
     if matches!(action, Action::Restart(_)) {
-        return pick(rng, &[KillPoint::NodePause(1), KillPoint::ServiceUpdate(1)]);
+        return KillPoint::ServiceUpdate(1);
     }
     match rng.random_range(0..10) {
-        0..4 => KillPoint::NodePause(rng.random_range(1..=3)),
-        4..7 => KillPoint::ServiceUpdate(rng.random_range(1..=services * action.added_tasks())),
+        0..2 => KillPoint::Gate,
+        2..7 => KillPoint::ServiceUpdate(rng.random_range(1..=services * action.added_tasks())),
         7..9 => KillPoint::NetworkRemoval,
         _ => KillPoint::Time(Duration::from_millis(rng.random_range(500..15_000))),
     }
@@ -133,7 +139,7 @@ fn stack(seed: u64) -> Stack {
     }
 }
 
-/// Only chooses combinations that Swarm itself can schedule and update on two nodes.
+/// Only chooses combinations that Swarm itself can schedule and update on two nodes. Those with data are pinned.
 fn server(rng: &mut StdRng, name: String, volumes: &[Volume], port: u16) -> Service {
     let volume = pick(rng, volumes);
     let replicas = match rng.random_range(0..20) {
@@ -145,7 +151,15 @@ fn server(rng: &mut StdRng, name: String, volumes: &[Volume], port: u16) -> Serv
     let is_single = replicas == Some(1);
     let is_one_per_node = replicas == Some(2) && rng.random_bool(0.4);
     let lacks_first_slot = is_single && volume.is_persistent() && rng.random_bool(0.2);
-    let host_port = (replicas != Some(3) && rng.random_bool(0.12)).then_some(port);
+    let host_port =
+        (replicas != Some(3) && !lacks_first_slot && rng.random_bool(0.12)).then_some(port);
+    let nodes = if replicas == Some(2) && (is_one_per_node || host_port.is_some()) {
+        vec![1, 2]
+    } else if replicas.is_some() && (volume.is_persistent() || rng.random_bool(0.15)) {
+        vec![rng.random_range(1..=2)]
+    } else {
+        Vec::new()
+    };
     let can_overlap =
         volume.is_stateless() && replicas.is_some() && !is_one_per_node && host_port.is_none();
     Service {
@@ -160,8 +174,7 @@ fn server(rng: &mut StdRng, name: String, volumes: &[Volume], port: u16) -> Serv
         max_attempts: (!volume.stays_behind() && rng.random_bool(0.25))
             .then(|| pick(rng, &[2, 3, 6])),
         reserved_percent: rng.random_bool(0.2).then_some(1),
-        constraint: (is_single && !lacks_first_slot && rng.random_bool(0.2))
-            .then(|| pick(rng, &["node.role == manager", "node.role == worker"])),
+        nodes,
         has_health_check: rng.random_bool(0.2),
         stop_seconds: pick(rng, &[0, 0, 0, 0, 1, 3]),
         starts_first: can_overlap && rng.random_bool(0.5),
@@ -173,7 +186,12 @@ fn server(rng: &mut StdRng, name: String, volumes: &[Volume], port: u16) -> Serv
 fn one_shot(rng: &mut StdRng, name: String) -> Service {
     let (replicas, restart_condition) = pick(
         rng,
-        &[(Some(1), "none"), (Some(1), "on-failure"), (None, "none")],
+        &[
+            (Some(1), "none"),
+            (Some(1), "on-failure"),
+            (None, "none"),
+            (None, "on-failure"),
+        ],
     );
     Service {
         name,
@@ -181,17 +199,6 @@ fn one_shot(rng: &mut StdRng, name: String) -> Service {
         restart_condition,
         is_one_shot: true,
         ..Service::default()
-    }
-}
-
-/// Lets two services reserve so much that each needs a node of its own.
-fn compete_for_nodes(stack: &mut Stack) {
-    for service in &mut stack.services[..2] {
-        service.reserved_percent = Some(55);
-        service.replicas = Some(1);
-        service.constraint = None;
-        service.lacks_first_slot = false;
-        service.starts_first = false;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Generated stacks move to our driver and back, and must behave as if only the driver had changed.
 //!
 //! ```text
-//!   router, with the registry ─┬─ host1: the manager, where the commands run
-//!                              └─ host2, …: workers
+//!   router, with the registry ─┬─ host1: a manager, where the commands run
+//!                              └─ host2, …: further managers
 //! ```
 //!
 //! All rounds share one swarm. A round deploys a few stacks, moves them there and back with one
@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `generate`, `stack` | choose a round from a seed, and write its stack files |
 //! | `swarm`, `command` | deploy the stacks; run, kill and resume our commands |
+//! | `busy` | deploys, crashes and elects while a command runs |
 //! | `observe` | takes snapshots through Docker's API |
 //! | `rules` | compares the snapshots before and after a step |
 //! | `round` | takes the steps, and reports the violations |
@@ -19,6 +20,7 @@
 //! `OVERLAY_DP_SEEDS` is the number of stacks, `OVERLAY_DP_FIRST_SEED` the first one's seed, and
 //! `OVERLAY_DP_NODES` the number of nodes.
 
+mod busy;
 mod command;
 mod generate;
 pub(super) mod observe;
@@ -36,7 +38,6 @@ use super::install::with_nodes;
 use generate::Round;
 use swarm::Swarm;
 
-/// The first round has most features of the generator, and kills a command while a node is paused.
 const FIRST_SEED: u64 = 356;
 const SEEDS: u64 = 20;
 

@@ -57,7 +57,6 @@ pub struct Snapshot {
     pub nodes: Vec<Value>,
     pub services: Vec<Value>,
     pub tasks: Vec<Value>,
-    pub configs: Vec<Value>,
     /// The manager's networks.
     pub networks: Vec<Value>,
     /// The workers' copies of networks.
@@ -81,7 +80,6 @@ impl Snapshot {
     /// Adds everything else. The first daemon is the manager.
     pub fn complete(mut self, daemons: &[Api], runs: &Path) -> Result<Self> {
         self.nodes = daemons[0].list("/nodes")?;
-        self.configs = daemons[0].list("/configs")?;
         self.networks = daemons[0].networks()?;
         for worker in &daemons[1..] {
             self.network_copies.extend(worker.networks()?);
@@ -101,7 +99,8 @@ impl Snapshot {
     fn read_containers(&mut self, daemon: &Api) -> Result<()> {
         for listed in daemon.list("/containers/json?all=1")? {
             let name = text(&listed["Names"][0]).trim_start_matches('/');
-            if name.starts_with("overlay-dp") {
+            // A running command's own containers have no logs.
+            if name.starts_with("overlay-dp") || listed["Labels"]["overlay-dp-step"].is_string() {
                 continue;
             }
             let path = format!("/containers/{}", text(&listed["Id"]));
@@ -217,11 +216,6 @@ impl Snapshot {
 /// A string's contents. Any other value counts as empty.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-/// Whether a node takes no new tasks.
-pub fn is_paused(node: &Value) -> bool {
-    node["Spec"]["Availability"] != "active"
 }
 
 /// Whether both values are UTC timestamps, and the first is earlier. The nodes share one clock.

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_lab::{Done, wait_until};
+use overlay_lab::Done;
 
+use super::busy::Disturbance;
 use super::command::{Command, KillPoint};
 use super::generate::Round;
-use super::observe::{Snapshot, is_paused};
+use super::observe::Snapshot;
 use super::rules::{Comparison, Rule, Violation};
 use super::stack::Stack;
 use super::swarm::Swarm;
@@ -69,7 +70,7 @@ impl Driver<'_> {
             self.outcome.steps.push(command.action.to_string());
             self.execute(command, &before)?;
             let after = self.settle(&before)?;
-            self.report(&Comparison::new(&before, &after).command(stacks, &command.action));
+            self.report(&Comparison::new(&before, &after).command(stacks, command));
             for stack in stacks {
                 swarm
                     .wait_for_traffic(stack, &after)
@@ -84,12 +85,13 @@ impl Driver<'_> {
         Ok(())
     }
 
-    /// Runs a command to its end: first without the consent that it needs, and again if it is killed.
+    /// Runs a command to its end: first without the consent that it needs, and again if it is killed, or has
+    /// stopped because of a disturbance.
     fn execute(&mut self, command: &Command, before: &Snapshot) -> Result<()> {
         let mut arguments = command.action.arguments(self.stacks);
         let risks = command.action.risks(self.stacks);
         if !risks.is_empty() {
-            let done = self.invoke(&arguments, None)?;
+            let done = self.invoke(&arguments, None, None)?;
             let is_named = |risk| done.stderr.contains(&format!("only with --accept {risk}:"));
             if done.status.success() || !risks.iter().all(is_named) {
                 self.report_one(Rule::Consent, format!("expected a refusal for {risks:?}"));
@@ -100,29 +102,40 @@ impl Driver<'_> {
             self.report(&Comparison::new(before, &self.settle(before)?).refusal(self.stacks));
             arguments += &format!(" --accept {}", risks.join(","));
         }
-        let mut done = self.invoke(&arguments, command.kill)?;
+        let mut done = self.invoke(&arguments, command.kill, command.disturbance.as_ref())?;
         if let Some(point) = command.kill
             && done.status.code() == Some(128 + libc::SIGKILL)
         {
             self.outcome.steps.push(format!("killed at {point:?}"));
-            let unpaused = wait_until("all nodes are active", CLEANUP_TIMEOUT, || {
-                let nodes = self.swarm.manager().list("/nodes");
-                nodes.is_ok_and(|nodes| !nodes.iter().any(is_paused))
-            });
-            if let Err(error) = unpaused {
-                self.report_one(Rule::Unpaused, error.to_string());
+            done = self.invoke(&arguments, None, None)?;
+        }
+        if let Some(disturbance) = &command.disturbance {
+            self.outcome.steps.push(format!("{disturbance:?}"));
+            if !done.status.success() {
+                let is_explained = done.stderr.contains("somebody else has created");
+                ensure!(is_explained, "the command has failed");
+                self.outcome.steps.push("repeated".to_owned());
+                done = self.invoke(&arguments, None, None)?;
             }
-            done = self.invoke(&arguments, None)?;
+            if let Err(error) = disturbance.check(self.swarm) {
+                self.report_one(Rule::OtherStack, format!("{error:#}"));
+            }
         }
         ensure!(done.status.success(), "the command has failed");
         Ok(())
     }
 
-    fn invoke(&mut self, arguments: &str, kill: Option<KillPoint>) -> Result<Done> {
+    fn invoke(
+        &mut self,
+        arguments: &str,
+        kill: Option<KillPoint>,
+        disturbance: Option<&Disturbance>,
+    ) -> Result<Done> {
         let (mut running, started) = (self.swarm.start_command(arguments)?, Instant::now());
         if let Some(point) = kill {
             point.kill(self.swarm.manager(), &mut running)?;
         }
+        let caused = disturbance.map_or(Ok(()), |one| one.cause(self.swarm, self.stacks));
         let done = running.finish(TIMEOUT)?;
         self.transcript += &format!(
             "$ overlay-dp swarm {arguments}\n{}{}({} after {} s)\n",
@@ -131,7 +144,7 @@ impl Driver<'_> {
             done.status,
             started.elapsed().as_secs()
         );
-        Ok(done)
+        caused.map(|()| done)
     }
 
     /// Waits until the stacks run, and gives leftovers time to disappear.

@@ -5,13 +5,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::command::Action;
+use super::command::{Action, Command};
 use super::observe::{Snapshot, is_earlier, text};
 use super::stack::{Service, Stack};
 use super::swarm::BYSTANDER;
-
-/// The config that a command holds while it pauses nodes.
-const LOCK: &str = "overlay-dp-placement";
 
 /// A rule that a step can violate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +19,7 @@ pub enum Rule {
     Consent,
     /// Every task returns in its slot.
     Slot,
-    /// A task returns on its node after a pause, and whenever it has data there.
+    /// No task of a service with data runs on another node than its slot's.
     Node,
     /// A task finds its predecessor's files, or they remain in the predecessor's anonymous volume.
     Data,
@@ -32,8 +29,8 @@ pub enum Rule {
     Spec,
     /// No temporary object or copy of a removed network remains, and the nodes' specs are unchanged.
     Leftovers,
-    /// A killed command leaves no node paused.
-    Unpaused,
+    /// Another stack that is deployed and updated, and whose task crashes, behaves as it would without a migration.
+    OtherStack,
     /// A deployment of the same file restarts nothing, and a command only its own services.
     KeepsTasks,
     /// A finished task doesn't run again.
@@ -59,6 +56,8 @@ pub struct Violation {
 pub struct Comparison<'a> {
     before: &'a Snapshot,
     after: &'a Snapshot,
+    /// Whether Swarm has lost its leader in between.
+    has_election: bool,
     violations: Vec<Violation>,
 }
 
@@ -68,14 +67,19 @@ impl<'a> Comparison<'a> {
         Self {
             before,
             after,
+            has_election: false,
             violations: Vec::new(),
         }
     }
 
-    /// Checks a command that has succeeded.
-    pub fn command(mut self, stacks: &[Stack], action: &Action) -> Vec<Violation> {
+    /// Checks a command that has succeeded. A stack that was deployed meanwhile runs its finished tasks again, adds to
+    /// its history, and starts its services in any order.
+    pub fn command(mut self, stacks: &[Stack], command: &Command) -> Vec<Violation> {
+        let (action, disturbance) = (&command.action, command.disturbance.as_ref());
+        self.has_election = disturbance.is_some_and(|busy| busy.has_election);
         self.check_same_tasks(Rule::KeepsTasks, BYSTANDER);
-        for stack in stacks {
+        for (index, stack) in stacks.iter().enumerate() {
+            let first = self.violations.len();
             for service in &stack.services {
                 self.check_service_spec(service, action);
                 self.check_runs(service);
@@ -92,6 +96,17 @@ impl<'a> Comparison<'a> {
                 self.check_order(stack);
             }
             self.check_plain_container(stack);
+            if disturbance.is_some_and(|busy| busy.redeployed == index) {
+                let excused = [
+                    Rule::RunsOnce,
+                    Rule::Logs,
+                    Rule::StopOrder,
+                    Rule::StartOrder,
+                ];
+                let own = self.violations.split_off(first).into_iter();
+                self.violations
+                    .extend(own.filter(|one| !excused.contains(&one.rule)));
+            }
         }
         self.leftovers()
     }
@@ -169,13 +184,13 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// A rollback must not bring back any of our changes.
     fn check_service_spec(&mut self, Service { name, .. }: &Service, action: &Action) {
         let (old, new) = (self.before.service(name), self.after.service(name));
         for part in ["Spec", "PreviousSpec"] {
             // A service has no previous spec until its first update.
-            let [old, new] =
-                [old, new].map(|service| service.get(part).unwrap_or(&service["Spec"]));
-            self.check_spec(&format!("{name} {part}"), old, new, action);
+            let new = new.get(part).unwrap_or(&new["Spec"]);
+            self.check_spec(&format!("{name} {part}"), &old["Spec"], new, action);
         }
     }
 
@@ -221,18 +236,37 @@ impl<'a> Comparison<'a> {
         }
         let (ended, successor) = (&after.container_of(old)["State"], after.container_of(new));
         let mut faults = Vec::new();
-        if (has_data || action.pauses()) && old["NodeID"] != new["NodeID"] {
-            faults.push((Rule::Node, "runs on another node"));
+        let tasks = after.tasks_of(&service.name).into_iter();
+        let mut placed =
+            tasks.filter(|task| task["Slot"] == old["Slot"] && !text(&task["NodeID"]).is_empty());
+        let is_later = |task: &Value| is_earlier(&old["CreatedAt"], &task["CreatedAt"]);
+        if has_data
+            && service.replicas.is_some()
+            && placed.any(|task| is_later(task) && task["NodeID"] != old["NodeID"])
+        {
+            faults.push((Rule::Node, "has run on another node"));
         }
         if has_data && !text(&successor["Log"]).contains(id) {
             faults.push((Rule::Data, "has started without its files"));
         }
+        let tasks = after.tasks_of(&service.name);
+        // A new leader drops any task from a full history, because the nodes report all their tasks again.
+        let is_same_slot = |task: &&&Value| {
+            task["Slot"] == old["Slot"]
+                && (service.replicas.is_some() || task["NodeID"] == old["NodeID"])
+        };
+        let may_be_dropped = self.has_election
+            && tasks.iter().filter(is_same_slot).count() >= service.task_history();
         let volume = Path::new(text(&self.before.container_of(old)["Mounts"][0]["Source"]));
-        if service.volume.stays_behind() && !volume.join(id).exists() {
+        if service.volume.stays_behind() && !volume.join(id).exists() && !may_be_dropped {
             faults.push((Rule::Data, "has lost its previous volume"));
         }
-        let has_log = after.has_log(old) && after.tasks.iter().any(|task| task["ID"] == id);
-        if !has_log && !action.loses_logs(service) {
+        let has_log = after.has_log(old) && tasks.iter().any(|task| task["ID"] == id);
+        // Docker alone rejects a task that is told to start just before its node has an address in the network.
+        let is_dockers_fault =
+            |task: &&&Value| text(&task["Status"]["Err"]).contains("missing network attachments");
+        let added = action.added_tasks() + tasks.iter().filter(is_dockers_fault).count();
+        if !has_log && added < service.task_history() && !may_be_dropped {
             faults.push((Rule::Logs, "has lost its previous logs"));
         }
         if !ended.is_null() && (ended["Running"] == true || ended["ExitCode"] != 0) {
@@ -270,7 +304,7 @@ impl<'a> Comparison<'a> {
     fn check_order(&mut self, stack: &Stack) {
         for store in stack
             .servers()
-            .filter(|server| server.volume.is_persistent())
+            .filter(|server| server.volume.is_persistent() && !server.keeps_running())
         {
             let store = &store.name;
             let stopped = self.container_times(self.before, store, "FinishedAt");
@@ -341,13 +375,6 @@ fn object_names(snapshot: &Snapshot) -> BTreeSet<String> {
             "a node's copy of a removed network"
         };
         names.insert(format!("{name} ({kind})"));
-    }
-    if snapshot
-        .configs
-        .iter()
-        .any(|config| config["Spec"]["Name"] == LOCK)
-    {
-        names.insert(format!("{LOCK} (a config)"));
     }
     names
 }

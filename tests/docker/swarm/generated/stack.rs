@@ -15,6 +15,8 @@ pub struct Environment {
     pub image: String,
     /// A directory that all nodes share. Each run of a one-shot service appends a line to its file.
     pub runs: PathBuf,
+    /// The nodes' names.
+    pub hostnames: Vec<String>,
     /// Each node's memory, in bytes.
     pub memory: u64,
 }
@@ -71,7 +73,8 @@ pub struct Service {
     pub max_attempts: Option<usize>,
     /// The reserved share of a node's memory.
     pub reserved_percent: Option<u64>,
-    pub constraint: Option<&'static str>,
+    /// The numbers of the only hosts on which it may run, if there are any.
+    pub nodes: Vec<usize>,
     pub host_port: Option<u16>,
     pub has_health_check: bool,
     /// How long a task takes to exit after SIGTERM.
@@ -147,6 +150,11 @@ impl Stack {
 }
 
 impl Service {
+    /// Whether a pause updates it one task at a time, because its replicas have data on several nodes.
+    pub fn keeps_running(&self) -> bool {
+        self.volume.is_persistent() && self.nodes.len() > 1
+    }
+
     /// The number of tasks that Swarm keeps for each slot.
     pub fn task_history(&self) -> usize {
         self.max_attempts
@@ -159,7 +167,6 @@ impl Service {
             "init": true,
             "command": ["/bin/sh", "-c", self.script()],
             "environment": {"TASK": "{{.Task.ID}}"},
-            // A longer period than 15 s may need consent in a rolling update.
             "stop_grace_period": if self.stop_seconds > 5 { "2m" } else { "15s" },
             "deploy": self.deploy_section(environment),
         });
@@ -221,8 +228,13 @@ impl Service {
             let bytes = environment.memory / 100 * percent;
             deploy["resources"]["reservations"]["memory"] = json!(bytes.to_string());
         }
-        if let Some(constraint) = self.constraint {
-            deploy["placement"]["constraints"] = json!([constraint]);
+        if !self.nodes.is_empty() {
+            let others = (1..)
+                .zip(&environment.hostnames)
+                .filter(|(number, _)| !self.nodes.contains(number));
+            deploy["placement"]["constraints"] = others
+                .map(|(_, name)| format!("node.hostname != {name}"))
+                .collect();
         }
         if self.is_one_per_node {
             deploy["placement"]["max_replicas_per_node"] = json!(1);

@@ -3,20 +3,26 @@
 use std::cell::Cell;
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Background, Dockerd, IMAGE, Registry};
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
 
 use super::command::CONTAINER;
-use super::observe::{Api, Snapshot, is_paused, text};
+use super::observe::{Api, Snapshot, text};
 use super::stack::{Environment, LIFETIME, PlainKind, Service, Stack, Volume};
 use crate::docker::swarm::bed::{Bed, EVENTUALLY, RESOLVER, wait_slowly};
 use crate::docker::swarm::install::TIMEOUT;
 
 /// The only service of the stack that never moves.
 pub const BYSTANDER: &str = "bystander_app";
+/// The longest time after which a leader without a quorum steps down.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(22);
 
 /// A swarm with agents from `swarm install`.
 pub struct Swarm<'a> {
@@ -33,8 +39,9 @@ impl<'a> Swarm<'a> {
     /// Forms the swarm, and starts the agents and the bystander.
     pub fn install(bed: &'a Bed<'a>) -> Result<Self> {
         // The hosts are in Swarm's default pool, and Docker's driver can't reach a task that has its node's address.
-        bed.init_swarm("--default-addr-pool 10.200.0.0/16")?;
-        bed.join_swarm("worker")?;
+        // With this heartbeat, a node that is frozen for an election doesn't count as down.
+        bed.init_swarm("--default-addr-pool 10.200.0.0/16 --dispatcher-heartbeat 30s")?;
+        bed.join_swarm("manager")?;
         let daemons: Vec<_> = (1..=bed.dockers.len())
             .map(|number| Api(Dockerd::dir(bed.lab, number).join("docker.sock")))
             .collect();
@@ -43,6 +50,12 @@ impl<'a> Swarm<'a> {
             environment: Environment {
                 image: format!("{RESOLVER}:5000/task"),
                 runs: runs.path().to_owned(),
+                hostnames: bed
+                    .lab
+                    .hosts()
+                    .iter()
+                    .map(|host| host.ns.name().to_owned())
+                    .collect(),
                 memory: daemons[0].get("/info")?["MemTotal"]
                     .as_u64()
                     .context("no memory size")?,
@@ -142,6 +155,22 @@ impl<'a> Swarm<'a> {
         self.docker(&line).map(drop)
     }
 
+    /// Freezes the other managers until the leader has stepped down, and waits for the next one.
+    pub fn force_election(&self) -> Result<()> {
+        let signal = |signal| {
+            self.daemons[1..].iter().try_for_each(|daemon| {
+                let peer = socket_peercred(UnixStream::connect(&daemon.0)?)?;
+                anyhow::Ok(kill_process(peer.pid, signal)?)
+            })
+        };
+        let frozen = signal(Signal::STOP);
+        std::thread::sleep(ELECTION_TIMEOUT);
+        signal(Signal::CONT).and(frozen)?;
+        wait_slowly("Swarm has a leader", || {
+            self.docker("node ls").map(|_| true)
+        })
+    }
+
     /// Waits until all servers run and nothing is being updated. Returns that state.
     pub fn settle(&self, stacks: &[Stack]) -> Result<Snapshot> {
         let mut settled = Snapshot::default();
@@ -202,16 +231,6 @@ impl<'a> Swarm<'a> {
             if ![BYSTANDER, "overlay-dp"].contains(&name) {
                 manager.request("DELETE", &format!("/services/{name}"))?;
             }
-        }
-        for node in manager
-            .list("/nodes")?
-            .iter()
-            .filter(|node| is_paused(node))
-        {
-            self.docker(&format!(
-                "node update --availability active {}",
-                text(&node["ID"])
-            ))?;
         }
         for daemon in &self.daemons {
             wait_slowly("the stacks' containers have ended", || {
@@ -274,7 +293,11 @@ impl<'a> Swarm<'a> {
     }
 
     /// The daemon and the id of the container in a service's first running slot.
-    fn first_container(&self, snapshot: &Snapshot, service: &str) -> Result<(&Dockerd, String)> {
+    pub fn first_container(
+        &self,
+        snapshot: &Snapshot,
+        service: &str,
+    ) -> Result<(&Dockerd, String)> {
         let (_, task) = snapshot.slots(service).pop_first().context("no task")?;
         let node = self
             .manager()
