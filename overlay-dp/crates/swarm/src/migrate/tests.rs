@@ -85,7 +85,7 @@ fn pass(service: &mut Workload, hops: &[Hop], stages: &[Stage]) -> Vec<Value> {
             let Step::Update(update) = leg(hops).step(*stage, service, &nodes()).unwrap() else {
                 break;
             };
-            assert!(attempt < 3, "{stage:?} doesn't end");
+            assert!(attempt < 2, "{stage:?} doesn't end");
             let spec = update.spec().clone();
             restarts.extend(
                 (!spec.attachments().eq(service.spec().attachments())).then(|| json!(spec)),
