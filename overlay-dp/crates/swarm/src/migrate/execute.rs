@@ -201,17 +201,15 @@ impl Execution<'_> {
         leg.pauses |= stages.contains(&Stage::Start);
         for &stage in stages {
             let mut rollout = Rollout::new(leg, stage, patience);
-            if stage != Stage::Finish {
-                rollout.skipped.clone_from(failures);
-            } else if let Some(reason) = failures
-                .values()
-                .next()
-                .filter(|_| patience == Patience::Continue)
-            {
-                ensure!(!is_outage(&self.read_services(hops).await?), "{reason}");
-            }
             if stage == Stage::Finish {
+                if let Some(reason) = failures.values().next()
+                    && patience == Patience::Continue
+                {
+                    ensure!(!is_outage(&self.read_services(hops).await?), "{reason}");
+                }
                 self.remove_stand_ins(hops).await?;
+            } else {
+                rollout.skipped.clone_from(failures);
             }
             rollout.run(self.nodes.client, self.survey).await?;
             failures.append(&mut rollout.skipped);

@@ -249,8 +249,7 @@ impl<'a> Rollout<'a> {
         let name = service.name();
         match self.leg.step(self.stage, service, nodes)? {
             Step::Update(update)
-                if self.attempts.get(name) >= Some(&MAX_ATTEMPTS)
-                    && (update.replaces_tasks() || !self.stage.replaces_tasks()) =>
+                if self.attempts.get(name) >= Some(&MAX_ATTEMPTS) && self.is_attempt(&update) =>
             {
                 Err(anyhow!(
                     "the update of service '{name}' has failed or was undone {MAX_ATTEMPTS} times: see \
@@ -261,6 +260,11 @@ impl<'a> Rollout<'a> {
         }
     }
 
+    /// Whether an update counts towards [`MAX_ATTEMPTS`]. One that only restores settings after new tasks doesn't.
+    fn is_attempt(&self, update: &Update) -> bool {
+        update.replaces_tasks() || !self.stage.replaces_tasks()
+    }
+
     /// An update that Swarm refuses doesn't keep the others from theirs.
     async fn apply(&mut self, client: &Client, updates: &[Update<'_>]) -> Result<()> {
         let mut result = Ok(());
@@ -269,7 +273,7 @@ impl<'a> Rollout<'a> {
             match update.apply(client).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    let is_attempt = update.replaces_tasks() || !self.stage.replaces_tasks();
+                    let is_attempt = self.is_attempt(update);
                     *self.attempts.entry(name.clone()).or_default() += usize::from(is_attempt);
                     if let Some(warning) = &update.warning {
                         eprintln!("warning: {warning}");
