@@ -25,7 +25,9 @@ use crate::docker::bed::pings;
 use crate::docker::bridge::connects;
 
 pub const TIMEOUT: Duration = Duration::from_secs(600);
-const MIGRATE: &str = "exec overlay-dp overlay-dp swarm migrate shop_default";
+/// The tasks' directory is the same on all nodes, so they may move.
+const MIGRATE: &str =
+    "exec overlay-dp overlay-dp swarm migrate --accept unpinned-data shop_default";
 
 #[test]
 fn one_command_installs_and_swarm_manages_the_rest() {
@@ -383,7 +385,7 @@ fn migrate(bed: &Bed) -> Result<()> {
     let is_under_way = || anyhow::Ok(docker.docker("network ls")?.contains("migration"));
     ensure!(!is_under_way()?);
     wait_slowly("a migration is interrupted", || {
-        docker.docker_any("exec overlay-dp timeout 15 overlay-dp swarm migrate shop_default")?;
+        docker.docker_any(&MIGRATE.replace("overlay-dp swarm", "timeout 15 overlay-dp swarm"))?;
         is_under_way()
     })?;
     run(bed, MIGRATE)?.finish(TIMEOUT)?.ok()?;
