@@ -17,6 +17,7 @@ mod encrypted;
 mod errors;
 mod firewall;
 mod floating;
+mod forwarded_gso;
 mod habits;
 mod hostile;
 mod ipsec;

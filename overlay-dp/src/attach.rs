@@ -147,6 +147,7 @@ pub fn options(instance: &Instance, args: &AttachArgs, ports: UdpPorts) -> Resul
         bpf_log: args.bpf_log,
         small_maps: args.small_maps,
         no_redispatch: args.no_redispatch,
+        keep_tunnel_gso: args.keep_tunnel_gso,
         connect: args.connect.clone(),
         on_exit: args.on_exit,
     })

@@ -3,11 +3,12 @@
 //! Only the former neighbours are pinned, because connections depend on them. A handshake that is lost
 //! with its programs stays with its task.
 //!
-//! The functions named `ovl_hs_*` are global: see [`global_functions`](crate::packet::global_functions).
+//! The functions named `ovl_hs_*` are global: see [`global_function`](crate::verifier::global_function).
 
 use core::hint::assert_unchecked;
 use core::mem::offset_of;
 
+use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
@@ -19,12 +20,13 @@ use overlay_common::redispatch::{self, Answer, Event, Handshake, Handshakes, Ref
 use overlay_common::{service, sizes};
 
 use crate::atomic::{add, compare_exchange, fetch_add};
-use crate::maps::{Maps, lent};
+use crate::maps::Maps;
+use crate::verifier::lent;
 
 /// See [`names::REDISPATCH`](overlay_common::layout::names::REDISPATCH).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
-static OVL_REDISPATCH: u8 = 1;
+static OVL_REDISPATCH: Global<u8> = Global::new(1);
 
 #[map]
 static OVL_HANDSHAKES: LruHashMap<Key, Handshake> =
@@ -54,9 +56,7 @@ pub fn get(key: &Key) -> Option<*mut Handshake> {
 impl Handshakes for Maps {
     #[inline(always)]
     fn may_redispatch(&self) -> bool {
-        // SAFETY: this constant is set before the program is loaded. The read is volatile, because the
-        // compiler must not assume the value from above.
-        unsafe { (&raw const OVL_REDISPATCH).read_volatile() != 0 }
+        OVL_REDISPATCH.load() != 0
     }
 
     #[inline(always)]

@@ -6,8 +6,9 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::{PerCpuArray, Queue};
 use overlay_common::held::{CAPACITY, HeldFrame, MAX_LEN, classify};
 
-use crate::capture::Mirror as _;
 use crate::packet::Xdp;
+use crate::stages::capture::Mirror as _;
+use crate::verifier::bounded_len;
 
 #[map]
 static OVL_HELD: Queue<HeldFrame> = Queue::pinned(CAPACITY, 0);
@@ -19,13 +20,9 @@ static OVL_HOLDING: PerCpuArray<HeldFrame> = PerCpuArray::with_max_entries(1, 0)
 /// or the oldest.
 #[inline(always)]
 pub fn hold(frame: &Xdp) -> bool {
-    // The verifier must see that the length is at least 1. Linux 6.1 doesn't learn that from a
-    // comparison with 0.
-    let last = core::hint::black_box(u64::from(frame.len_now()).wrapping_sub(1));
-    if last >= MAX_LEN as u64 {
+    let Some(len) = bounded_len(frame.len_now(), MAX_LEN) else {
         return false;
-    }
-    let len = (last + 1) as u32;
+    };
     let Some(entry) = OVL_HOLDING.get_ptr_mut(0) else {
         return false;
     };

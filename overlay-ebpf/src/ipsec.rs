@@ -13,12 +13,13 @@ use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, Family, Ip16, UDP_LEN, VXLAN_LEN, be16, ip_eq, map_v4, words,
 };
 
-use crate::decap::Decap as _;
-use crate::encap::Encap as _;
-use crate::maps::Maps;
-use crate::packet::{Packet, Skb, UNTOUCHED};
+use crate::maps::{Maps, counted};
+use crate::packet::{Packet, Skb};
+use crate::stages::decapsulate::Decap as _;
+use crate::stages::encapsulate::Encap as _;
+use crate::stages::{discard, reply};
 use crate::underlay::{AF_INET, DESTINATION, OVL_PATHS, OVL_UNDERLAY, read_address};
-use crate::{done, ended};
+use crate::verifier::UNTOUCHED;
 
 const EINVAL: i64 = 22;
 
@@ -63,7 +64,7 @@ pub fn is_vxlan<P: Packet>(packet: &P) -> bool {
 }
 
 /// Sends a frame without outer headers to a VTEP, if IPsec covers that. Otherwise returns
-/// [`UNTOUCHED`]. This is a [global function](crate::packet::global_functions).
+/// [`UNTOUCHED`]. This is a [global function](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -77,7 +78,7 @@ pub extern "C" fn ovl_ipsec_send(ctx: *mut __sk_buff, vtep: *const Ip16, vni: u3
         return UNTOUCHED;
     }
     let sent = transmit(&mut packet, vtep, vni, tos);
-    ended(&packet, done(sent, Stat::Encapsulated))
+    discard::on_error(&packet, counted(sent, Stat::Encapsulated))
 }
 
 /// Sends a frame with outer headers, which the kernel replaces with its own.
@@ -128,13 +129,22 @@ fn transmit(packet: &mut Skb, vtep: [u32; 4], vni: u32, tos: u8) -> Result<i32, 
     packet.redirect(device)
 }
 
+/// Returns the hook's return value if the frame is on the device, and has no outer headers yet.
+#[inline(always)]
+pub fn receive(packet: &Skb) -> Option<i32> {
+    if packet.ifindex() != device() {
+        return None;
+    }
+    Some(ovl_ipsec_receive(packet.ctx)).filter(|action| *action != UNTOUCHED)
+}
+
 /// Handles a frame on the device. One that the kernel has decapsulated gets outer headers again, and
 /// arrives a second time, so that the kernel knows where they are. Then the result is [`UNTOUCHED`].
-/// This is a [global function](crate::packet::global_functions).
+/// This is a [global function](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn ovl_ipsec_receive(ctx: *mut __sk_buff) -> i32 {
+extern "C" fn ovl_ipsec_receive(ctx: *mut __sk_buff) -> i32 {
     let mut packet = Skb::new(ctx);
     let Some(config) = Maps.config() else {
         return Skb::DROP;
@@ -156,7 +166,7 @@ pub extern "C" fn ovl_ipsec_receive(ctx: *mut __sk_buff) -> i32 {
         true => reenter(&mut packet, config, &key),
         false => Err(DropReason::WrongInterface),
     };
-    ended(&packet, received)
+    discard::on_error(&packet, received)
 }
 
 #[inline(always)]
@@ -170,8 +180,8 @@ fn is_echo_request(packet: &Skb) -> bool {
 /// The device can only send to the data port, so the answer goes there.
 #[inline(always)]
 fn answer(packet: &mut Skb, vtep: [u32; 4]) -> Result<i32, DropReason> {
-    crate::aside::exchange::<Skb, 2>(packet, 0)?;
-    done(transmit(packet, vtep, echo::VNI, 0), Stat::EchoReplies)
+    reply::exchange::<Skb, 2>(packet, 0)?;
+    counted(transmit(packet, vtep, echo::VNI, 0), Stat::EchoReplies)
 }
 
 /// The kernel has already applied the outer ECN field, so the new headers have none.

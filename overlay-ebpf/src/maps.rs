@@ -4,7 +4,6 @@
 //! They are pinned by name, so that the next agent's programs see what the last agent has written.
 //! The hash maps aren't preallocated, so an idle host only pays for their buckets.
 
-use core::arch::asm;
 use core::hint::assert_unchecked;
 
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
@@ -32,7 +31,7 @@ use crate::cache::{
     self, OVL_CPU_FDB, OVL_CPU_NETS, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS,
 };
 use crate::handshakes::OVL_FORMER;
-use crate::policy;
+use crate::stages::policy;
 
 #[map]
 static OVL_CONFIG: Array<Config> = Array::pinned(1, 0);
@@ -92,6 +91,15 @@ pub fn count(stat: Stat) {
     add_one(&OVL_STATS, stat as u32);
 }
 
+/// Counts an action if it has succeeded.
+#[inline(always)]
+pub fn counted(action: Result<i32, DropReason>, stat: Stat) -> Result<i32, DropReason> {
+    if action.is_ok() {
+        count(stat);
+    }
+    action
+}
+
 /// Counts a drop.
 #[inline(always)]
 pub fn count_drop(reason: DropReason) {
@@ -117,19 +125,9 @@ pub fn aligned<T>(entry: &T) -> &T {
     entry
 }
 
-/// The [`Scratch`] that the caller of a global function has passed to it.
-///
-/// Linux 6.1 doesn't accept such an argument as a map's key. So this looks the same memory up
-/// again. The argument only tells the compiler that the call reads and writes it.
+/// This CPU's [`Scratch`].
 #[inline(always)]
-pub fn lent<'s>(scratch: *mut Scratch) -> Option<&'s mut Scratch> {
-    // SAFETY: no instruction. It exposes the pointer.
-    unsafe { asm!("/* {} */", in(reg) scratch, options(nostack)) };
-    own_scratch()
-}
-
-#[inline(always)]
-fn own_scratch<'s>() -> Option<&'s mut Scratch> {
+pub fn own_scratch<'s>() -> Option<&'s mut Scratch> {
     let scratch = OVL_SCRATCH.get_ptr_mut(0)?;
     // SAFETY: this is the CPU's own element, which is aligned and outlives the program's run. It
     // contains zeros or what was written here, which is a valid `Scratch`. Nothing else uses it
@@ -267,7 +265,7 @@ impl Tables for Maps {
 }
 
 /// Whether a port may use the floating address with these words. This is a global function: see
-/// [`global_functions`](crate::packet::global_functions).
+/// [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -278,7 +276,7 @@ extern "C" fn ovl_may_use(port: u32, a: u32, b: u32, c: u32, d: u32) -> bool {
 }
 
 /// Whether a port may send from the address with these words as a router. This is a global
-/// function: see [`global_functions`](crate::packet::global_functions).
+/// function: see [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -293,7 +291,7 @@ extern "C" fn ovl_may_route(port: u32, a: u32, b: u32, c: u32, d: u32) -> bool {
 }
 
 /// Charges a port for a frame of `len` bytes. Returns false if the port has used up its rate. This
-/// is a global function: see [`global_functions`](crate::packet::global_functions).
+/// is a global function: see [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]

@@ -9,6 +9,7 @@ use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{Ip16, PROTO_UDP, ip_eq, unmap_v4};
 
 use crate::packet::{Packet, Skb, Xdp};
+use crate::verifier::{global_function, lent};
 
 /// Selects one of a packet's two addresses or ports.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,7 +32,22 @@ impl End {
 /// Replaces the server's address, which is at `end`, and the client's port, which is at the other
 /// end, with those of `scratch.entry.peer`.
 #[inline(always)]
-pub fn translate<P: Rewrite>(
+pub fn translate<P: Packet>(packet: &P, scratch: &mut Scratch, end: End) -> Result<(), DropReason> {
+    if !try_translate(packet, scratch, end) {
+        return Err(DropReason::Helper);
+    }
+    Ok(())
+}
+
+global_function!(
+    /// Returns false if the kernel refused to change the frame.
+    fn try_translate<P: Hook>(packet: &mut P, scratch: *mut Scratch, end: End) -> bool {
+        lent(scratch).is_some_and(|scratch| translate_packet(packet, scratch, end).is_ok())
+    }
+);
+
+#[inline(always)]
+fn translate_packet<P: Rewrite>(
     packet: &mut P,
     scratch: &Scratch,
     end: End,

@@ -23,19 +23,26 @@ use overlay_common::ingress::Entrance;
 use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::Direction;
 use overlay_common::redispatch::published::Mark;
-use overlay_common::verdict::{Frame, Tables, Verdict};
+use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 
-use crate::aside::{ALIASED, Aside as _, REFUSED, mac_of};
 use crate::internal_error::internal_error;
 use crate::maps::{BULK_SLOTS, OVL_BULK};
-
-/// What a global function returns for a frame that it leaves to its caller. No hook knows this action.
-pub const UNTOUCHED: i32 = -2;
+use crate::nat::Rewrite;
+use crate::stages::capture::Mirror;
+use crate::stages::decapsulate::Decap;
+use crate::stages::encapsulate::Encap;
+use crate::stages::encrypt::Crypt;
+use crate::stages::{balance, policy};
+use crate::time_wait::Refusal;
+use crate::underlay::Underlaid;
+use crate::{conntrack, ingress};
 
 /// A frame in a hook, which can also be changed and sent. Errors are [`DropReason::Helper`], or
 /// [`DropReason::Internal`] for a direct write beyond the frame's end.
 pub trait Packet: Frame {
+    /// Whether the hook is XDP, and not tc.
+    const IS_XDP: bool;
     /// What the hook returns to give the frame to the host's network stack.
     const PASS: i32;
     /// What the hook returns to drop the frame.
@@ -99,81 +106,9 @@ pub trait Packet: Frame {
     fn deliver(&self, port: u32) -> Result<i32, DropReason>;
 }
 
-/// Declares functions that are *global* in the kernel's terms. The verifier checks each of them
-/// only once, without knowing anything about the arguments. For callers, it assumes that the
-/// function may return any number. Other functions are checked again for every caller, and for
-/// every state that is possible there.
-///
-/// Results are numbers. There may be up to four arguments, numbers or pointers to structs. Each
-/// function becomes a method of both kinds of frames.
-macro_rules! global_functions {
-    (pub trait $Trait:ident: $Hook:ident; $(
-        $(#[$doc:meta])*
-        fn $name:ident($packet:ident: &mut P $(, $arg:ident: $type:ty)*) -> $result:ty $body:block
-    )*) => {
-        /// Global functions with a frame.
-        pub trait $Trait: $Hook {
-            $($(#[$doc])* fn $name(&self $(, $arg: $type)*) -> $result;)*
-        }
-
-        $(#[inline(always)]
-        fn $name<P: $Trait>($packet: &mut P $(, $arg: $type)*) -> $result $body)*
-
-        $crate::packet::global_functions! { @of $Trait, Xdp, xdp_md, "ovl_xdp_"; $(
-            fn $name($($arg: $type),*) -> $result;
-        )* }
-        $crate::packet::global_functions! { @of $Trait, Skb, __sk_buff, "ovl_skb_"; $(
-            fn $name($($arg: $type),*) -> $result;
-        )* }
-    };
-    (@of $Trait:ident, $Packet:ident, $ctx:ident, $prefix:literal; $(
-        fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty;
-    )*) => {
-        impl $Trait for $crate::packet::$Packet {
-            $(#[inline(always)]
-            fn $name(&self $(, $arg: $type)*) -> $result {
-                // SAFETY: nothing else has this name. (Only functions with an exported name are
-                // global.)
-                #[unsafe(export_name = concat!($prefix, stringify!($name)))]
-                #[inline(never)]
-                extern "C" fn global(ctx: *mut aya_ebpf::bindings::$ctx $(, $arg: $type)*) -> $result {
-                    $name(&mut $crate::packet::$Packet::new(ctx) $(, $arg)*)
-                }
-                global(self.ctx $(, $arg)*)
-            })*
-        }
-    };
-}
-pub(crate) use global_functions;
-
-/// An argument for functions whose branches depend on a verdict in their caller's stack frame. They must
-/// start with [`Call::tell_apart`], and their caller must repeat it when they have returned.
-///
-/// Before Linux 6.8, the verifier doesn't see that the branches depend on this data. It takes calls
-/// for identical if nothing else differs, and removes all branches but those of the first call. But
-/// if a jump depends on a constant argument, it distinguishes calls by everything that it knows.
-/// That only holds for states that it has saved before the last call or return, hence the second jump.
-/// A path that is pruned within the call never gets there, so the constant is the verdict's tag: then
-/// even the states at the function's entry differ between variants.
-#[derive(Clone, Copy)]
-pub struct Call(u64);
-
-impl Call {
-    /// The argument for a function that acts on `verdict`.
-    #[inline(always)]
-    pub fn about(verdict: &Verdict<'_>) -> Call {
-        // SAFETY: `Verdict` is `repr(C, u64)`, so it begins with its tag. Volatile, so that the compiler
-        // doesn't know the value.
-        Call(unsafe { core::ptr::from_ref(verdict).cast::<u64>().read_volatile() })
-    }
-
-    /// A jump to the next instruction, so it makes no difference whether it is taken.
-    #[inline(always)]
-    pub fn tell_apart(self) {
-        // SAFETY: one instruction, which changes nothing.
-        unsafe { asm!("if {number} == 0 goto +0", number = in(reg) self.0, options(nostack)) };
-    }
-}
+/// Everything that the stages do with a frame. Both [`Xdp`] and [`Skb`] provide it.
+pub trait Hook: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid + Refusal {}
+impl<P: Encap + Decap + Rewrite + Mirror + Crypt + Underlaid + Refusal> Hook for P {}
 
 /// Room for bytes of a packet on the stack, aligned so that words can be read from it.
 ///
@@ -330,34 +265,27 @@ macro_rules! conntrack_hooks {
     () => {
         #[inline(always)]
         fn parse<T: Tables>(&self, _: &T, scratch: &mut Scratch, at: usize, vni: u32) {
-            self.parse_flow(scratch, at as u32, vni);
+            conntrack::parse_flow(self, scratch, at as u32, vni);
         }
 
         #[inline(always)]
         fn filter_egress<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Result<(), DropReason> {
-            self.filter_from(vni, port).result()
+            policy::filter_from(self, vni, port).result()
         }
 
         #[inline(always)]
         fn audit(&self, scratch: &mut Scratch, at: usize, direction: Direction) {
-            self.audit_flow(scratch, at as u32, direction == Direction::Egress);
+            policy::audit_flow(self, scratch, at as u32, direction == Direction::Egress);
         }
 
         #[inline(always)]
         fn note_redirected(&self, vni: u32) -> Result<(), DropReason> {
-            self.redirected(vni).result()
+            balance::note_redirected(self, vni).result()
         }
 
         #[inline(always)]
         fn entrance<T: Tables>(&self, _: &T, vni: u32, port: u32) -> Option<Entrance> {
-            match self.find_entrance(vni, port) {
-                0 => None,
-                number => Some(Entrance {
-                    mac: mac_of(number),
-                    aliased: number & ALIASED != 0,
-                    refused: number & REFUSED != 0,
-                }),
-            }
+            ingress::entrance(self, vni, port)
         }
     };
 }
@@ -423,6 +351,7 @@ impl Frame for Xdp {
 }
 
 impl Packet for Xdp {
+    const IS_XDP: bool = true;
     const PASS: i32 = xdp_action::XDP_PASS as i32;
     const DROP: i32 = xdp_action::XDP_DROP as i32;
 
@@ -659,6 +588,7 @@ impl Frame for Skb {
 }
 
 impl Packet for Skb {
+    const IS_XDP: bool = false;
     const PASS: i32 = TC_ACT_UNSPEC;
     const DROP: i32 = TC_ACT_SHOT;
 

@@ -10,7 +10,6 @@ use aya_ebpf::helpers::bpf_clone_redirect;
 use overlay_common::capture::Place;
 use overlay_common::conntrack::{Kind, Scratch, tcp};
 use overlay_common::counters::{DropReason, Stat};
-use overlay_common::outer::OuterV4;
 use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE};
 use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Tables, Verdict, resend_then};
@@ -19,14 +18,17 @@ use overlay_common::wire::{
 };
 use overlay_common::{ingress, punt};
 
-use crate::aside::{ALIASED, Aside, Balanced};
-use crate::decap::Decap as _;
+use crate::conntrack::with_parsed;
 use crate::internal_error::internal_error;
-use crate::maps::Maps;
-use crate::packet::{Call, Packet, Skb};
+use crate::maps::{Maps, counted};
+use crate::packet::{Packet, Skb};
 use crate::segment::{self, ACKNOWLEDGEMENT_AT};
-use crate::service::with_parsed;
-use crate::{Answered, Slot, answer_from, capture, done, handshakes, send, sockets};
+use crate::stages::balance::{self, Answered, Balanced};
+use crate::stages::decapsulate::Decap as _;
+use crate::stages::punt::detour;
+use crate::stages::{capture, encapsulate, policy};
+use crate::verifier::{Decided, Decision, Vacant, global_function};
+use crate::{handshakes, sockets};
 
 /// The offset of the byte before the flags in a TCP header.
 const BEFORE_FLAGS_AT: usize = 12;
@@ -64,29 +66,21 @@ pub fn may_be_syn<P: Packet>(packet: &P) -> bool {
     flags.is_some_and(|[_, flags]| flags & (tcp::SYN | tcp::ACK | tcp::RST) == tcp::SYN)
 }
 
-/// Whether the frame is a SYN for the task behind `port`, and finds no socket in its namespace.
-#[inline(always)]
-pub fn lacks_listener<P: Aside>(packet: &mut P, vni: u32, port: u32) -> bool {
-    let lacks = with_parsed(packet, vni, |packet, scratch| {
-        scratch.select(port, Kind::INGRESS);
-        scratch.packet.is_syn()
-            && scratch.packet.tcp_sequence() != TRACED_SEQUENCE
-            && Maps.may_redispatch()
-            && packet.find_socket(scratch) == Socket::None
-            && sockets::has_namespace(port)
-            && ingress::is_for_task(&Maps, scratch)
-    });
-    lacks == Some(true)
-}
-
-/// Sends the frame over the punt link, from where it returns with a marker of this kind for `port`.
-#[inline(always)]
-pub fn detour<P: Aside>(packet: &mut P, kind: punt::Kind, port: u32) -> Result<i32, DropReason> {
-    let config = Maps.config().ok_or(DropReason::NoAgent)?;
-    let marker = punt::encode(kind, None, port, ETH_P_IP);
-    packet.prepend(&OuterV4::punted(config, marker, 0))?;
-    packet.redirect(config.punt_ifindex)
-}
+global_function!(
+    /// Whether the frame is a SYN for the task behind `port`, and finds no socket in its namespace.
+    pub fn lacks_listener<P: Hook>(packet: &mut P, vni: u32, port: u32) -> bool {
+        let lacks = with_parsed(packet, vni, |packet, scratch| {
+            scratch.select(port, Kind::INGRESS);
+            scratch.packet.is_syn()
+                && scratch.packet.tcp_sequence() != TRACED_SEQUENCE
+                && Maps.may_redispatch()
+                && sockets::find_socket(packet, scratch) == Socket::None
+                && sockets::has_namespace(port)
+                && ingress::is_for_task(&Maps, scratch)
+        });
+        lacks == Some(true)
+    }
+);
 
 /// Carries out [`Verdict::Redispatch`], or with `is_offer` [`Verdict::Offer`]. The steps are separate
 /// functions that the program calls itself, because the stack has no room for a frame in between.
@@ -94,7 +88,7 @@ pub fn detour<P: Aside>(packet: &mut P, kind: punt::Kind, port: u32) -> Result<i
 pub fn resend(
     packet: &mut Skb,
     (port, is_offer): (u32, bool),
-    slot: &mut Slot,
+    decision: &mut Decision<'_>,
 ) -> Result<i32, DropReason> {
     let vni = Maps.port(port).ok_or(DropReason::UnknownPort)?.vni;
     let turned = match is_offer {
@@ -106,27 +100,26 @@ pub fn resend(
         Turned::Late => return Err(DropReason::LateAnswer),
         Turned::Failed => return Err(DropReason::Helper),
         Turned::Segment => {
-            if packet.find_entrance(vni, port) & ALIASED != 0 && !packet.restore_port(port) {
-                return Err(DropReason::Helper);
-            }
+            let aliased = crate::ingress::entrance(packet, vni, port)
+                .is_some_and(|entrance| entrance.aliased);
+            crate::ingress::restore_port(packet, port, aliased)?;
         }
         Turned::ToVip | Turned::ToPublished => {
             let balanced = match turned {
-                Turned::ToVip => packet.balance(vni, port),
-                _ => packet.steer(port),
+                Turned::ToVip => balance::balance(packet, vni, port),
+                _ => balance::steer(packet, port),
             };
             balanced.result()?;
             if balanced == Balanced::Back {
                 return packet.redirect(port);
             }
             if Maps.port(port).is_some_and(|entry| entry.is_policed()) {
-                packet.filter_from(vni, port).result()?;
+                policy::filter_from(packet, vni, port).result()?;
             }
         }
     }
-    decide(packet, port, slot)?;
-    // SAFETY: `decide` has written it when it returned Ok.
-    let verdict = unsafe { slot.assume_init_ref() };
+    decision.revise(|slot| decide(packet, port, slot));
+    let verdict = decision.verdict()?;
     let (ifindex, policed, is_entering) = match *verdict {
         Verdict::Switch {
             ifindex, policed, ..
@@ -134,40 +127,35 @@ pub fn resend(
         Verdict::Enter {
             ifindex, policed, ..
         } => (ifindex, policed, true),
-        _ => {
-            let call = Call::about(verdict);
-            let sent = send(packet, verdict, call);
-            call.tell_apart();
-            return sent;
-        }
+        _ => return encapsulate::send(packet, verdict),
     };
     if policed != 0 {
-        packet.filter_to(0, vni, ifindex).result()?;
+        policy::filter_to(packet, 0, vni, ifindex).result()?;
     }
     if is_entering {
-        packet.track_ingress(vni, ifindex, true).result()?;
+        crate::ingress::track_ingress(packet, vni, ifindex, true).result()?;
     }
     // Linux 6.1's verifier would lose `is_offer` during the decision: see `Call`.
     if may_be_syn(packet) {
         capture::goes(packet, Place::Delivered, ifindex);
-        return Ok(packet.detour(punt::Kind::ToOffer, ifindex));
+        return Ok(detour(packet, punt::Kind::ToOffer, ifindex));
     }
-    match answer_from(packet, vni, ifindex)? {
-        Answered::To(port) => done(packet.redirect(port), Stat::Switched),
-        Answered::Refused => Ok(packet.detour(punt::Kind::ToRedispatch, ifindex)),
+    match balance::restore_vip(packet, vni, ifindex)? {
+        Answered::To(port) => counted(packet.redirect(port), Stat::Switched),
+        Answered::Refused => Ok(detour(packet, punt::Kind::ToRedispatch, ifindex)),
     }
 }
 
 #[inline(never)]
-fn decide(packet: &Skb, port: u32, slot: &mut Slot) -> Result<(), DropReason> {
+fn decide<'s>(packet: &Skb, port: u32, slot: Vacant<'s>) -> Decided<'s> {
     let hash = Maps.with_scratch(|scratch| word(&scratch.flow.ports, 0));
     resend_then(packet, &Maps, (port, hash.unwrap_or(0)), |verdict| {
-        slot.write(verdict);
+        slot.write(verdict)
     })
 }
 
 /// Turns the refusal of a connection of `port` into that connection's SYN. This is a global function: see
-/// [`global_functions`](crate::packet::global_functions).
+/// [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]

@@ -9,7 +9,7 @@ use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::macros::{map, sk_lookup};
 use aya_ebpf::maps::{Array, SockMap};
 use aya_ebpf::programs::SkLookupContext;
-use overlay_common::resolver::{AGENT, DOCKER, TCP, UDP, WATCHED};
+use overlay_common::resolver::{self, AGENT, DOCKER, IMPATIENT_UDP, TCP, UDP, WATCHED};
 
 const AF_INET: u32 = 2;
 const IPPROTO_TCP: u32 = 6;
@@ -17,11 +17,15 @@ const IPPROTO_UDP: u32 = 17;
 const SK_PASS: u32 = 1;
 
 #[map]
-static OVL_RESOLVER: SockMap = SockMap::with_max_entries(2 * WATCHED, 0);
+static OVL_RESOLVER: SockMap = SockMap::with_max_entries(IMPATIENT_UDP + 1, 0);
 
 /// See [`DEADLINE`](overlay_common::resolver::DEADLINE).
 #[map]
 static OVL_DNS_UNTIL: Array<u64> = Array::pinned(1, 0);
+
+/// See [`resolver::is_stalled`].
+#[map]
+static OVL_DNS_UNREAD: Array<u64> = Array::with_max_entries(1, 0);
 
 /// Chooses the socket for a packet that belongs to no connected one.
 #[sk_lookup]
@@ -37,21 +41,24 @@ pub fn ovl_resolver(ctx: SkLookupContext) -> u32 {
             IPPROTO_TCP => TCP,
             _ => return SK_PASS,
         };
+        // SAFETY: the helper has no arguments.
+        let now = unsafe { bpf_ktime_get_ns() };
+        let deadline = OVL_DNS_UNTIL.get(0).copied().unwrap_or(0);
         // If there is no such socket, the packet goes where it would go without this program.
-        if !is_overdue() {
-            let _ = OVL_RESOLVER.redirect_sk_lookup(&ctx, socket + WATCHED, 0);
+        let select = |index| OVL_RESOLVER.redirect_sk_lookup(&ctx, index, 0).is_ok();
+        let is_overdue = deadline != 0 && now > deadline;
+        if !is_overdue && !select(socket + WATCHED) && socket == UDP && !is_stalled(deadline, now) {
+            select(IMPATIENT_UDP);
         }
     }
     SK_PASS
 }
 
 #[inline(always)]
-fn is_overdue() -> bool {
-    // SAFETY: the helper has no arguments.
-    let now = unsafe { bpf_ktime_get_ns() };
-    OVL_DNS_UNTIL
-        .get(0)
-        .is_some_and(|&deadline| deadline != 0 && now > deadline)
+fn is_stalled(deadline: u64, now: u64) -> bool {
+    // SAFETY: an aligned number that outlives the program's run. Another CPU may write a time as recent as this one.
+    let check = |unread: *mut u64| resolver::is_stalled(unsafe { &mut *unread }, deadline, now);
+    OVL_DNS_UNREAD.get_ptr_mut(0).is_some_and(check)
 }
 
 #[panic_handler]

@@ -11,10 +11,12 @@ use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
 use overlay_common::conntrack::{Conntrack, FlowKey, Key, Scratch};
-use overlay_common::source_port::{Socket, Sockets};
+use overlay_common::source_port::{self, Socket, Sockets};
 use overlay_common::wire::word;
 
-use crate::aside::Aside;
+use crate::maps::Maps;
+use crate::packet::Packet;
+use crate::verifier::{global_function, lent};
 
 /// See [`names::NAMESPACES`](overlay_common::layout::names::NAMESPACES).
 #[map]
@@ -27,15 +29,15 @@ const TUPLE_V6_LEN: usize = size_of::<FlowKey>() - TUPLE_V6_AT;
 /// The kernel's sockets, as the program that handles this frame can see them.
 pub struct Kernel<'p, P>(pub &'p P);
 
-impl<P: Aside> Sockets for Kernel<'_, P> {
+impl<P: Packet> Sockets for Kernel<'_, P> {
     #[inline(always)]
     fn socket(&self, scratch: &mut Scratch) -> Socket {
-        self.0.find_socket(scratch)
+        find_socket(self.0, scratch)
     }
 
     #[inline(always)]
     fn find_free<C: Conntrack>(&self, _: &C, scratch: &mut Scratch, port: u32) -> bool {
-        self.0.find_free_port(scratch, port)
+        find_free_port(self.0, scratch, port)
     }
 }
 
@@ -45,9 +47,22 @@ pub fn has_namespace(port: u32) -> bool {
     OVL_NAMESPACES.get_ptr(port).is_some()
 }
 
-/// See [`Sockets::socket`]. `ctx` is the program's context.
+global_function!(
+    /// See [`Sockets::socket`].
+    pub fn find_socket<P: Hook>(packet: &mut P, scratch: *mut Scratch) -> Socket {
+        lent(scratch).map_or(Socket::None, |scratch| find(packet.context(), scratch))
+    }
+
+    /// See [`source_port::find_free`].
+    fn find_free_port<P: Hook>(packet: &mut P, scratch: *mut Scratch, port: u32) -> bool {
+        lent(scratch)
+            .is_some_and(|scratch| source_port::find_free(&Maps, &Kernel(packet), scratch, port))
+    }
+);
+
+/// `ctx` is the program's context.
 #[inline(always)]
-pub fn find(ctx: *mut c_void, scratch: &Scratch) -> Socket {
+fn find(ctx: *mut c_void, scratch: &Scratch) -> Socket {
     let Key { port, flow, .. } = &scratch.key;
     // SAFETY: as for the tables in `maps`: not preallocated, and only written by the agent.
     let Some(&namespace) = (unsafe { OVL_NAMESPACES.get(port) }) else {

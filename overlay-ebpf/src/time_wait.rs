@@ -16,11 +16,14 @@ use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{Mac, copy_mac, put_word, word};
 
-use crate::aside::{Aside, mark};
+use crate::conntrack::with_parsed;
 use crate::maps::Maps;
 use crate::packet::{Packet, Skb, Xdp};
 use crate::segment::{self, ACKNOWLEDGEMENT_AT, Header, SEQUENCE_AT};
-use crate::service::with_parsed;
+use crate::sockets::find_socket;
+use crate::stages::discard;
+use crate::stages::punt::mark;
+use crate::verifier::{global_function, lent};
 
 /// A SYN to send in a client's place.
 #[repr(C, align(4))]
@@ -38,11 +41,23 @@ static OVL_CT_SYNS: LruHashMap<Key, SavedSyn> = LruHashMap::with_max_entries(1 <
 #[map]
 static OVL_CPU_SYN: PerCpuArray<SavedSyn> = PerCpuArray::with_max_entries(1, 0);
 
-/// Saves the parsed SYN if the container behind `port` has its connection in TIME-WAIT.
+global_function!(
+    /// Saves the parsed SYN if the container behind `port` has its connection in TIME-WAIT. Returns whether it has.
+    pub fn save_syn<P: Hook>(packet: &mut P, scratch: *mut Scratch, port: u32) -> bool {
+        lent(scratch).is_some_and(|scratch| save(packet, scratch, port).is_some())
+    }
+
+    /// See [`Refusal::repeat_syn`].
+    pub fn reopen<P: Hook>(packet: &mut P, port: u32) -> i32 {
+        let sent = packet.repeat_syn(port);
+        discard::on_error(packet, sent)
+    }
+);
+
 #[inline(always)]
-pub fn save_syn<P: Aside>(packet: &P, scratch: &mut Scratch, port: u32) -> Option<()> {
+fn save<P: Packet>(packet: &P, scratch: &mut Scratch, port: u32) -> Option<()> {
     scratch.select(port, Kind::INGRESS);
-    if packet.find_socket(scratch) != Socket::TimeWait {
+    if find_socket(packet, scratch) != Socket::TimeWait {
         return None;
     }
     scratch.select_reversed(port, Kind::INGRESS);

@@ -20,10 +20,12 @@ use overlay_common::wire::{
     VLAN_ID_MASK, be16, word, words,
 };
 
-use crate::aside::{Aside, fits, mark};
 use crate::ipsec;
 use crate::maps::Maps;
-use crate::packet::{Buffer, Packet, Skb, UNTOUCHED, Xdp};
+use crate::packet::{Buffer, Packet, Skb, Xdp};
+use crate::stages::discard;
+use crate::stages::punt::{fits, mark};
+use crate::verifier::{UNTOUCHED, global_function};
 
 #[map]
 pub static OVL_UNDERLAY: Array<Underlay> = Array::pinned(1, 0);
@@ -95,19 +97,19 @@ pub trait Underlaid: Packet {
 
 /// Sends a frame with outer headers to its VTEP. It is addressed to the next hop on `ifindex`.
 #[inline(always)]
-pub fn send<P: Aside>(packet: &P, ifindex: u32) -> Result<i32, DropReason> {
-    if ipsec::device() != 0 && packet.needs_ipsec(true) {
-        return Ok(packet.to_ipsec());
+pub fn send<P: Underlaid>(packet: &P, ifindex: u32) -> Result<i32, DropReason> {
+    if ipsec::device() != 0 && needs_ipsec(packet, true) {
+        return Ok(to_ipsec(packet));
     }
     // SAFETY: the helper only reads a clock.
     let now = unsafe { bpf_ktime_get_coarse_ns() };
     if OVL_UNDERLAY.get(0).is_some_and(|it| now < it.lease_ns) && packet.can_leave() {
         return packet.redirect(ifindex);
     }
-    if packet.needs_lease() {
+    if needs_lease(packet) {
         return Err(DropReason::NoAgent);
     }
-    match packet.route_by_kernel(ifindex) {
+    match route_by_kernel(packet, ifindex) {
         action if action == P::DROP => Err(DropReason::Helper),
         action => Ok(action),
     }
@@ -115,35 +117,53 @@ pub fn send<P: Aside>(packet: &P, ifindex: u32) -> Result<i32, DropReason> {
 
 /// Checks that a tunnel packet has come in where it may, and removes its priority tag.
 #[inline(always)]
-pub fn accept<P: Aside>(packet: &mut P) -> Result<(), DropReason> {
-    if OVL_UNDERLAY.get(0).is_some_and(|it| it.checks_paths != 0) && !packet.is_on_path() {
+pub fn accept<P: Underlaid>(packet: &mut P) -> Result<(), DropReason> {
+    if OVL_UNDERLAY.get(0).is_some_and(|it| it.checks_paths != 0) && !is_on_path(packet) {
         return Err(DropReason::WrongInterface);
     }
     packet.clear_tag()
 }
 
-/// Whether a tunnel packet has come in on a path to its sender.
+/// Whether a packet from the underlay has yet to pass the host's [`ipsec`].
 #[inline(always)]
-pub fn is_on_path<P: Packet>(packet: &P) -> bool {
-    // The sender of what comes by the device has been checked before.
-    packet.ifindex() == ipsec::device() || has_path(packet, packet.ifindex(), SOURCE)
+pub fn awaits_ipsec<P: Packet>(packet: &P) -> bool {
+    ipsec::device() != 0 && needs_ipsec(packet, false)
 }
 
-/// Whether a frame with outer headers has yet to pass the host's [`ipsec`].
-#[inline(always)]
-pub fn needs_ipsec<P: Packet>(packet: &P, is_sent: bool) -> bool {
-    let is_covered = match is_sent {
-        true => has_path(packet, PathKey::IPSEC, DESTINATION),
-        false => packet.ifindex() != ipsec::device() && has_path(packet, PathKey::IPSEC, SOURCE),
-    };
-    is_covered && ipsec::is_vxlan(packet)
-}
+global_function!(
+    /// Whether a tunnel packet has come in on a path to its sender.
+    fn is_on_path<P: Hook>(packet: &mut P) -> bool {
+        // The sender of what comes by the device has been checked before.
+        packet.ifindex() == ipsec::device() || has_path(packet, packet.ifindex(), SOURCE)
+    }
 
-/// Whether a frame with outer headers is for a VTEP with [`PathKey::NEEDS_LEASE`].
-#[inline(always)]
-pub fn needs_lease<P: Packet>(packet: &P) -> bool {
-    has_path(packet, PathKey::NEEDS_LEASE, DESTINATION)
-}
+    /// Whether a frame with outer headers has yet to pass the host's [`ipsec`].
+    fn needs_ipsec<P: Hook>(packet: &mut P, is_sent: bool) -> bool {
+        let is_covered = match is_sent {
+            true => has_path(packet, PathKey::IPSEC, DESTINATION),
+            false => {
+                packet.ifindex() != ipsec::device() && has_path(packet, PathKey::IPSEC, SOURCE)
+            }
+        };
+        is_covered && ipsec::is_vxlan(packet)
+    }
+
+    /// Whether a frame with outer headers is for a VTEP with [`PathKey::NEEDS_LEASE`].
+    fn needs_lease<P: Hook>(packet: &mut P) -> bool {
+        has_path(packet, PathKey::NEEDS_LEASE, DESTINATION)
+    }
+
+    /// See [`Underlaid::route`]. Returns [`Packet::DROP`] if that fails.
+    fn route_by_kernel<P: Hook>(packet: &mut P, ifindex: u32) -> i32 {
+        packet.route(ifindex).unwrap_or(P::DROP)
+    }
+
+    /// See [`Underlaid::resend_by_stack`].
+    fn to_ipsec<P: Hook>(packet: &mut P) -> i32 {
+        let sent = packet.resend_by_stack();
+        discard::on_error(packet, sent)
+    }
+);
 
 #[inline(always)]
 fn has_path<P: Packet>(packet: &P, ifindex: u32, at: At) -> bool {
@@ -324,7 +344,7 @@ pub fn has_ethernet(packet: &Skb) -> bool {
 }
 
 /// The rest of [`has_ethernet`]. This is a global function: see
-/// [`global_functions`](crate::packet::global_functions).
+/// [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]

@@ -41,12 +41,13 @@ use world::*;
 
 /// How many instructions the verifier may process for each program, on any kernel. A host with a
 /// slow CPU waits for this when its agent starts.
-const LOOKED_AT: [(&str, u32); 7] = [
+const LOOKED_AT: [(&str, u32); 8] = [
     (names::AGENT_TC, 125_000),
     (names::CRYPT_TC, 200),
     (names::PORT_TC, 145_000),
     (names::PORT_XDP, 140_000),
     (names::PUNT_XDP, 600),
+    (names::UNWRAP_TC, 600),
     (names::UPLINK_TC, 127_000),
     (names::UPLINK_XDP, 123_000),
 ];

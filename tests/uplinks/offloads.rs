@@ -33,12 +33,21 @@ const SENDING: [&str; 3] = [
 
 #[test]
 fn all_paths_carry_bulk_tcp_with_all_offloads() {
+    check_all_paths("");
+}
+
+#[test]
+fn so_they_do_as_on_older_kernels() {
+    check_all_paths("--keep-tunnel-gso");
+}
+
+fn check_all_paths(attach_args: &str) {
     test(BIN, LabSpec::default(), |lab| {
         let (one, two, client) = (lab.host(1), lab.host(2), lab.add_container("client")?);
         let cables = connect(lab, &client)?;
         let outside = Outside::connect(lab)?;
         outside.with_ipv6(lab)?;
-        let overlay = Overlay::start(lab, "")?;
+        let overlay = Overlay::start(lab, attach_args)?;
         let mut paths = Vec::new();
         for (name, option, port) in [("clear", "", 8080), ("secret", "--encrypted", 8081)] {
             one.overlay(&format!("network create {name} --ipv6 {option}"))?;

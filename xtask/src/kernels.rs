@@ -44,7 +44,7 @@ const AF_XDP: &str = "kernel";
 /// [`Tests::only_on`] for no kernel.
 const ASKED: Option<&str> = Some("");
 
-const TESTS: [Tests; 13] = [
+const TESTS: [Tests; 14] = [
     Tests {
         target: "bpf_programs",
         chosen: &["--skip", dead_code::NAME],
@@ -95,6 +95,7 @@ const TESTS: [Tests; 13] = [
         emulated: &["a_checksum"],
         only_on: Some("6.1"),
     },
+    always("forwarded_gso", &["stay_whole"]),
     Tests {
         target: "crypt_queues",
         chosen: &[],
@@ -137,7 +138,7 @@ const TESTS: [Tests; 13] = [
 const ON_MINIMAL: [Tests; 3] = [
     always("doctor", &["the_kernel"]),
     always("two_hosts", &["::tcx"]),
-    always("uplinks", &["offloads"]),
+    always("uplinks", &["all_offloads"]),
 ];
 
 /// What both guests run for the [comparison of their verifiers](dead_code).

@@ -112,6 +112,12 @@ pub mod names {
     /// `LruHashMap<FragmentKey, [u8; 4]>`: the ports of fragmented datagrams.
     pub const CT_FRAGMENTS: &str = "OVL_CT_FRAGMENTS";
 
+    /// `DevMap` with the interfaces that [clear GSO types](crate::unwrap). The kernel removes an entry with its
+    /// interface, so the programs notice that the agent's namespace is gone.
+    pub const UNWRAPPER: &str = "OVL_UNWRAPPER";
+    /// `DevMapHash` with the router interfaces, by the ifindexes of their ports. Only for the [`UNWRAPPER`].
+    pub const ROUTERS: &str = "OVL_ROUTERS";
+
     /// XDP on ports.
     pub const PORT_XDP: &str = "ovl_port_xdp";
     /// XDP on the uplink.
@@ -127,6 +133,8 @@ pub mod names {
     pub const PUNT_XDP: &str = "ovl_punt_xdp";
     /// tcx egress on the far end of the crypt link: frames from the crypt workers.
     pub const CRYPT_TC: &str = "ovl_crypt_tc";
+    /// tcx ingress on the vxlan device that [clears GSO types](crate::unwrap).
+    pub const UNWRAP_TC: &str = "ovl_unwrap_tc";
 
     /// A constant of the programs. Not 0 if the kernel's packet sockets don't support UDP
     /// super-packets.
@@ -135,6 +143,8 @@ pub mod names {
     pub const CRYPT_FAR: &str = "OVL_CRYPT_FAR";
     /// A constant of the programs, a `u32`: how many connections [`CT_TCP`] has room for.
     pub const CT_CAPACITY: &str = "OVL_CT_CAPACITY";
+    /// A constant of the programs. 0 if they can clear the tunnel's GSO type themselves.
+    pub const KEEPS_TUNNEL_GSO: &str = "OVL_KEEPS_TUNNEL_GSO";
     /// A constant of the programs. 0 switches [redispatch](crate::redispatch) off.
     pub const REDISPATCH: &str = "OVL_REDISPATCH";
 }

@@ -33,6 +33,7 @@ pub mod sizes;
 pub mod source_line;
 pub mod source_port;
 pub mod underlay;
+pub mod unwrap;
 pub mod verdict;
 pub mod wire;
 

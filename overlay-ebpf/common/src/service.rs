@@ -32,8 +32,8 @@ use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, half, ip_eq, mac_eq, wor
 /// Number of slots in a VIP's table. It is prime, so that every order in which backends claim slots
 /// covers all of them.
 pub const SLOTS: u32 = 1021;
-/// The first slots of a VIP's table stand in for those that a full map lacks. The smallest map has
-/// room for this many slots of every VIP that a cluster can have.
+/// The first slots of a VIP's table stand in for those that the map lacks, because it is full or because there
+/// is only one task. The smallest map has room for this many slots of every VIP that a cluster can have.
 pub const RESERVED_SLOTS: u32 = 16;
 
 /// As the port of a table's first slot, this makes the client's address alone choose the slot.

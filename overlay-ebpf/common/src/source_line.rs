@@ -4,13 +4,13 @@ use core::fmt;
 
 /// The files that have such places.
 const FILES: [&str; 7] = [
-    "src/aside.rs",
-    "src/crypt.rs",
-    "src/decap.rs",
-    "src/encap.rs",
-    "src/main.rs",
     "src/packet.rs",
     "src/redispatch.rs",
+    "src/stages/decapsulate.rs",
+    "src/stages/encapsulate.rs",
+    "src/stages/encrypt.rs",
+    "src/stages/forward.rs",
+    "src/stages/punt.rs",
 ];
 
 /// A file and a line, in one word that is never 0.

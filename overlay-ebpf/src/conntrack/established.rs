@@ -9,6 +9,7 @@
 //! When room runs out, the agent lists the connections that have lost their sockets in a second
 //! queue. It can't remove them itself, because it can't change the counters atomically.
 
+use aya_ebpf::Global;
 use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_map_pop_elem};
 use aya_ebpf::macros::map;
@@ -17,9 +18,10 @@ use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR, Tick
 use overlay_common::counters::DropReason;
 use overlay_common::sizes::{self, CONNECTIONS};
 
-use super::{Admission, refresh, spare, with_reply};
+use super::{refresh, spare, with_reply};
 use crate::atomic::add;
 use crate::maps::{Maps, aligned, has_port};
+use crate::verifier::Admission;
 
 /// Tickets to check for each new one. With four, those of closed connections take up at most a
 /// quarter of the queue.
@@ -30,7 +32,7 @@ const SWEEP_WHEN_FULL: u32 = 32;
 /// See [`names::CT_CAPACITY`](overlay_common::layout::names::CT_CAPACITY).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
-static OVL_CT_CAPACITY: u32 = CONNECTIONS;
+static OVL_CT_CAPACITY: Global<u32> = Global::new(CONNECTIONS);
 
 #[map]
 static OVL_CT_TCP: HashMap<Key, Entry> =
@@ -227,9 +229,7 @@ fn room(key: &Key) -> Result<(), DropReason> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn ovl_ct_room(port: u32, quota: usize) -> Admission {
-    // SAFETY: this constant is set before the program is loaded. The read is volatile, because the
-    // compiler must not assume the value from above.
-    let capacity = unsafe { (&raw const OVL_CT_CAPACITY).read_volatile() };
+    let capacity = OVL_CT_CAPACITY.load();
     // SAFETY: an aligned number, whose memory outlives the program's run.
     let held = counter(port, quota).map_or(0, |held| unsafe { held.read_volatile() });
     match OVL_CT_COUNT.get(0) {

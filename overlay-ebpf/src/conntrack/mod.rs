@@ -10,19 +10,22 @@
 //! and one that returns is written there first. So no CPU misses an entry while another moves it.
 //!
 //! The functions named `ovl_ct_*` are global: see
-//! [`global_functions`](crate::packet::global_functions).
+//! [`global_function`](crate::verifier::global_function).
 
 mod established;
 
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, LruHashMap, PerCpuArray};
-use overlay_common::conntrack::{Conntrack, Entry, FragmentKey, Key, Kind, Scratch, Ticket};
+use overlay_common::conntrack::{self, Conntrack, Entry, FragmentKey, Key, Kind, Scratch, Ticket};
 use overlay_common::counters::DropReason;
 use overlay_common::sizes;
+use overlay_common::verdict::Tables as _;
 use overlay_common::wire::copy_mac;
 
-use crate::maps::{Maps, aligned, lent};
+use crate::maps::{Maps, aligned};
+use crate::packet::Hook;
+use crate::verifier::{global_function, lent};
 
 #[map]
 static OVL_CT_ANSWERED: LruHashMap<Key, Entry> = LruHashMap::pinned(sizes::ANSWERED, 0);
@@ -59,45 +62,27 @@ fn spare() -> Option<*mut Spare> {
     Some(spare)
 }
 
-/// Whether a frame may pass. Global functions can't return a `Result`.
-#[derive(Clone, Copy)]
-#[repr(u32)]
-pub enum Admission {
-    Admitted,
-    Full,
-    OverQuota,
-    Denied,
-    OverRate,
-    /// The kernel refused to change the frame.
-    Failed,
-}
-
-impl Admission {
-    /// Converts the result of tracking a frame.
-    #[inline(always)]
-    pub fn of(result: Result<(), DropReason>) -> Admission {
-        match result {
-            Ok(()) => Admission::Admitted,
-            Err(DropReason::ConntrackQuota) => Admission::OverQuota,
-            Err(DropReason::ConntrackFull) => Admission::Full,
-            Err(DropReason::Policy) => Admission::Denied,
-            Err(DropReason::RateLimit) => Admission::OverRate,
-            Err(_) => Admission::Failed,
+global_function!(
+    /// See [`conntrack::parse`].
+    pub fn parse_flow<P: Hook>(packet: &mut P, scratch: *mut Scratch, at: u32, vni: u32) -> u32 {
+        if let Some(scratch) = lent(scratch) {
+            conntrack::parse(packet, &Maps, scratch, at as usize, vni);
         }
+        0
     }
+);
 
-    /// The reverse.
-    #[inline(always)]
-    pub fn result(self) -> Result<(), DropReason> {
-        match self {
-            Admission::Admitted => Ok(()),
-            Admission::Full => Err(DropReason::ConntrackFull),
-            Admission::OverQuota => Err(DropReason::ConntrackQuota),
-            Admission::Denied => Err(DropReason::Policy),
-            Admission::OverRate => Err(DropReason::RateLimit),
-            Admission::Failed => Err(DropReason::Helper),
-        }
-    }
+/// Calls `then` with the frame parsed as one of the network `vni`.
+#[inline(always)]
+pub fn with_parsed<P: Hook, R>(
+    packet: &mut P,
+    vni: u32,
+    then: impl FnOnce(&mut P, &mut Scratch) -> R,
+) -> Option<R> {
+    Maps.with_scratch(|scratch| {
+        parse_flow(packet, scratch, 0, vni);
+        then(packet, scratch)
+    })
 }
 
 impl Conntrack for Maps {

@@ -2,7 +2,7 @@
 //!
 //! The verifier removes the instructions that it has never reached. That of Linux 6.1 can mistake two
 //! states for the same one, and then silently removes a live branch: see `Call` in
-//! overlay-ebpf/src/packet.rs. So code that only Linux 6.1 removes fails the comparison. Code that only
+//! overlay-ebpf/src/verifier.rs. So code that only Linux 6.1 removes fails the comparison. Code that only
 //! the newer kernel removes is listed, but doesn't fail it: that verifier knows more about values, and
 //! may learn more with each point release.
 
@@ -62,7 +62,7 @@ pub fn compare(instructions: &[Instruction], old: &[String], new: &[String]) -> 
     }
     if !has_passed {
         step(format!(
-            "FAILED: Linux {old_series} may remove live code. See `Call` in overlay-ebpf/src/packet.rs"
+            "FAILED: Linux {old_series} may remove live code. See `Call` in overlay-ebpf/src/verifier.rs"
         ));
     }
     Ok(has_passed)

@@ -60,6 +60,8 @@ pub struct Options {
     pub small_maps: bool,
     /// Whether each new connection stays with its first task, even if that refuses it.
     pub no_redispatch: bool,
+    /// Whether the programs treat GSO packets as on kernels before 7.3.
+    pub keep_tunnel_gso: bool,
     /// Networks that get a router on this host even without containers here.
     pub connect: Vec<String>,
     /// What happens to the data path at exit.

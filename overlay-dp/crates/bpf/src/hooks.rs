@@ -49,6 +49,8 @@ pub enum Site {
     CryptNear,
     /// The far end of the crypt link: sees the frames that the crypt workers send there.
     CryptFar,
+    /// The vxlan device that clears GSO types.
+    Unwrapper,
 }
 
 /// How a hook's program is attached. Returns `None` for clsact filters, which have no link, and if
@@ -62,13 +64,14 @@ pub(super) fn kind_of(hook: &Hook) -> Option<HookKind> {
 }
 
 impl Site {
-    const ALL: [Site; 6] = [
+    const ALL: [Site; 7] = [
         Site::Port,
         Site::Uplink,
         Site::PuntNear,
         Site::PuntFar,
         Site::CryptNear,
         Site::CryptFar,
+        Site::Unwrapper,
     ];
 
     pub(super) fn named(name: &str) -> Option<Site> {
@@ -91,6 +94,7 @@ impl Site {
             (Site::PuntNear | Site::CryptNear, _) => names::AGENT_TC,
             (Site::PuntFar, _) => names::PUNT_XDP,
             (Site::CryptFar, _) => names::CRYPT_TC,
+            (Site::Unwrapper, _) => names::UNWRAP_TC,
         }
     }
 
@@ -116,6 +120,7 @@ impl Site {
             Site::PuntFar => "punt-far",
             Site::CryptNear => "crypt-near",
             Site::CryptFar => "crypt-far",
+            Site::Unwrapper => "unwrapper",
         }
     }
 }
@@ -231,14 +236,22 @@ impl Bpf {
     pub fn detach_other_uplinks(&mut self, kept: &BTreeSet<u32>) -> Result<()> {
         self.late
             .retain(|late| late.site != Site::Uplink || kept.contains(&late.ifindex));
+        self.unpin_links(Site::Uplink, |ifindex| kept.contains(&ifindex))?;
+        detach_uplink_filters(kept)
+    }
+
+    /// Removes a site's links, except those on the interfaces that `is_kept` selects by ifindex.
+    pub(super) fn unpin_links(&self, site: Site, is_kept: impl Fn(u32) -> bool) -> Result<()> {
         for entry in std::fs::read_dir(&self.links)? {
-            let entry = entry?;
-            let ifindex = Site::Uplink.ifindex_of(&entry.path());
-            if ifindex.is_some_and(|ifindex| !kept.contains(&ifindex)) {
-                std::fs::remove_file(entry.path())?;
+            let pin = entry?.path();
+            if site
+                .ifindex_of(&pin)
+                .is_some_and(|ifindex| !is_kept(ifindex))
+            {
+                std::fs::remove_file(pin)?;
             }
         }
-        detach_uplink_filters(kept)
+        Ok(())
     }
 
     fn detach_kind(

@@ -26,6 +26,7 @@ mod spis;
 mod test_run;
 mod tracker;
 mod underlay;
+mod unwrapper;
 mod updates;
 mod xdp_refusal;
 
@@ -77,6 +78,8 @@ pub struct LoadOptions {
     pub has_small_maps: bool,
     /// Whether each connection stays with its first task.
     pub no_redispatch: bool,
+    /// Whether the programs leave the tunnel's GSO type in packets, as they must on older kernels.
+    pub keeps_tunnel_gso: bool,
     /// The ifindex of the crypt link's far end, or 0 if there is none.
     pub crypt_far: u32,
 }
@@ -147,6 +150,9 @@ impl Bpf {
             single_udp: u8::from(!overlay_host::kernel::has_udp_super_packets()?),
             crypt_far: options.crypt_far,
             redispatch: u8::from(!options.no_redispatch),
+            keeps_tunnel_gso: u8::from(
+                options.keeps_tunnel_gso || !overlay_host::kernel::can_clear_tunnel_gso()?,
+            ),
             has_small_maps: small,
             conntrack,
         };

@@ -34,6 +34,7 @@ pub(super) struct Settings {
     pub single_udp: u8,
     pub crypt_far: u32,
     pub redispatch: u8,
+    pub keeps_tunnel_gso: u8,
     pub has_small_maps: bool,
     pub conntrack: conntrack::Setup,
 }
@@ -62,6 +63,11 @@ impl Object {
             object.create()?;
         }
         Ok(object)
+    }
+
+    /// See [`names::KEEPS_TUNNEL_GSO`].
+    pub fn keeps_tunnel_gso(&self) -> bool {
+        self.settings.keeps_tunnel_gso != 0
     }
 
     /// Opens a map.
@@ -130,6 +136,7 @@ impl Object {
             .override_global(names::SINGLE_UDP, &settings.single_udp, true)
             .override_global(names::CRYPT_FAR, &settings.crypt_far, true)
             .override_global(names::REDISPATCH, &settings.redispatch, true)
+            .override_global(names::KEEPS_TUNNEL_GSO, &settings.keeps_tunnel_gso, true)
             .load(&adapt::for_this_kernel(OBJECT)?)
             .context("the kernel rejected the eBPF programs")?;
         drop(loader);

@@ -138,6 +138,9 @@ pub struct AttachArgs {
     /// Don't try another task when one refuses or doesn't answer a connection that this host balances
     #[arg(long, env = "OVERLAY_DP_NO_REDISPATCH", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_redispatch: bool,
+    /// For tests and benchmarks: treat GSO packets as kernels before 7.3 require
+    #[arg(long, hide = true, env = "OVERLAY_DP_KEEP_TUNNEL_GSO", value_parser = clap::builder::BoolishValueParser::new())]
+    pub keep_tunnel_gso: bool,
     /// Threads for the control plane: 1 saves CPU time, and managers of thousands of hosts need more
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     pub threads: u8,

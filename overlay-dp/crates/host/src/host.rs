@@ -32,6 +32,15 @@ impl Netlink {
         Ok(Netlink { handle })
     }
 
+    /// Runs `work` with a connection to the calling thread's namespace, outside a tokio runtime.
+    pub(crate) fn block_on<T>(work: impl AsyncFnOnce(Netlink) -> Result<T>) -> Result<T> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let runtime = runtime.map_err(|error| Error::kernel("open a netlink socket", error))?;
+        runtime.block_on(async { work(Netlink::new()?).await })
+    }
+
     /// Same as [`Netlink::new`], but the kernel applies the filters in requests for dumps.
     pub(crate) fn filtering() -> Result<Netlink> {
         use rtnetlink::proto::sys::AsyncSocket as _;

@@ -6,6 +6,8 @@ use crate::{Error, Result};
 
 /// The first kernel whose `virtio_net_hdr` knows super-packets of UDP.
 const UDP_SUPER_PACKETS: (u32, u32) = (6, 2);
+/// The first kernel that is known to have `BPF_F_ADJ_ROOM_DECAP_L4_UDP`.
+const DECAP_L4_UDP: (u32, u32) = (7, 3);
 
 /// The running kernel's release, such as `"6.12.9-amd64"`.
 pub fn release() -> String {
@@ -34,6 +36,14 @@ pub fn kernel_release() -> Result<(u32, u32)> {
 /// Same as [`kernel_release`].
 pub fn has_udp_super_packets() -> Result<bool> {
     Ok(kernel_release()? >= UDP_SUPER_PACKETS)
+}
+
+/// Whether eBPF programs can clear a packet's tunnel GSO type. A kernel with a backport merely takes a detour.
+///
+/// # Errors
+/// Same as [`kernel_release`].
+pub fn can_clear_tunnel_gso() -> Result<bool> {
+    Ok(kernel_release()? >= DECAP_L4_UDP)
 }
 
 /// Whether an interface with this MTU can have IPv6. The kernel may have been booted without it, and

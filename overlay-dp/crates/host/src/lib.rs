@@ -50,6 +50,7 @@ pub mod stats;
 mod sysctl;
 pub mod tcp_diag;
 mod temporary_mount;
+mod unwrapper;
 pub mod uplink;
 
 pub use container::ContainerInterface;
@@ -75,4 +76,5 @@ pub use routes::HostRoutes;
 pub use routing_rules::RoutingRule;
 pub use stats::LinkStats;
 pub use temporary_mount::with_temporary_mount;
+pub use unwrapper::Unwrapper;
 pub use uplink::{PreviousUplink, Uplink, UplinkSpec};

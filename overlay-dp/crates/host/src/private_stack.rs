@@ -34,9 +34,7 @@ impl PrivateStack {
     /// Fails without CAP_SYS_ADMIN, at the limit for namespaces, or if `open` does.
     pub fn create<T: Send>(open: impl FnOnce(u32) -> io::Result<T> + Send) -> io::Result<T> {
         Netns::run_in_empty(|| {
-            let mut runtime = tokio::runtime::Builder::new_current_thread();
-            let linking = async { Netlink::new()?.link_private_stack().await };
-            let tap = runtime.enable_all().build()?.block_on(linking);
+            let tap = Netlink::block_on(async |stack| stack.link_private_stack().await);
             open(tap.map_err(io::Error::other)?)
         })?
     }
@@ -64,7 +62,7 @@ impl Netlink {
     }
 
     /// Sets a link up, and returns its ifindex.
-    async fn start_link(&self, name: &str) -> Result<u32> {
+    pub(crate) async fn start_link(&self, name: &str) -> Result<u32> {
         self.set_up(name).await?;
         let link = self.link(name).await?.ok_or_else(|| Error::NoInterface {
             name: name.to_owned(),

@@ -16,6 +16,7 @@ mod takeover;
 mod test_run;
 mod unanswered;
 mod underlay;
+mod unwrapper;
 mod uplink_hook;
 mod verify;
 mod view;
@@ -94,6 +95,7 @@ pub struct Datapath {
     proof: (Option<Proof>, PathBuf),
     takeover: Takeover,
     reclaimer: reclaim::Reclaimer,
+    unwrapping: unwrapper::Unwrapping,
 }
 
 impl Datapath {
@@ -131,6 +133,7 @@ impl Datapath {
             proof: (prepared.proof, options.instance.state_dir()),
             takeover: Takeover::new(inherited),
             reclaimer: reclaim::Reclaimer::default(),
+            unwrapping: unwrapper::Unwrapping::new(options.instance.owner()),
         })
     }
 
@@ -230,6 +233,15 @@ impl Datapath {
         self.try_flush()?;
         let hook = self.hook_port(port)?;
         self.hooks.push(hook);
+        if port.endpoint.router
+            && self.bpf.needs_unwrapper()
+            && let Err(error) = self.bpf.set_router(port.ifindex(), &port.local.ifname)
+        {
+            tracing::warn!(
+                "{} will get no GSO packets from other hosts: {error:#}",
+                port.local.ifname
+            );
+        }
         Ok(())
     }
 
@@ -358,6 +370,7 @@ impl Datapath {
     /// # Errors
     /// Returns an error if one of the agent's own links is gone.
     pub fn on_host(&mut self, event: &HostEvent) -> Result<()> {
+        self.check_unwrapper(event);
         if let HostEvent::LinkGone { ifindex, .. } = event {
             self.on_link_gone(*ifindex);
         }

@@ -71,6 +71,7 @@ pub async fn prepare(
             has_log: options.bpf_log,
             has_small_maps: options.small_maps,
             no_redispatch: options.no_redispatch,
+            keeps_tunnel_gso: options.keep_tunnel_gso,
             crypt_far: crypt.far_ifindex,
         },
     )?;

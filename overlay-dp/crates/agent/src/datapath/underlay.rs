@@ -12,14 +12,16 @@ use super::Datapath;
 use super::setup::PUNT_NEAR;
 use crate::ifnames::name_of;
 
-/// How often to call [`Datapath::renew_next_hops`].
+/// How often to call [`Datapath::renew`].
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the programs use the agent's next hops once it has died or stalled.
 const LEASE: Duration = Duration::from_secs(2);
 
 impl Datapath {
-    /// Tells the programs that the agent still follows the kernel's routes and neighbours.
-    pub fn renew_next_hops(&mut self) {
+    /// Tells the programs that the agent still follows the kernel's routes and neighbours. Also restores the
+    /// device that clears GSO types.
+    pub fn renew(&mut self) {
+        self.poll_unwrapper();
         if let Err(error) = self.bpf.lease_next_hops(LEASE) {
             tracing::error!("can't renew the lease of the next hops: {error:#}");
         }

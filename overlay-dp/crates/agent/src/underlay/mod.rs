@@ -208,7 +208,7 @@ impl Underlay {
             Due::Ipsec => self.follow_ipsec(datapath),
             Due::Renewal => {
                 self.renewal = Instant::now() + RENEW_INTERVAL;
-                datapath.renew_next_hops();
+                datapath.renew();
             }
             Due::Probes => {
                 for action in self.peers.take_actions() {

@@ -12,8 +12,8 @@ use overlay_common::capture::{Control, Decision, Header, Place};
 use overlay_common::counters::DropReason;
 use overlay_common::verdict::{Frame as _, Verdict};
 
-use crate::aside::Aside;
 use crate::packet::{Packet, Skb, Xdp};
+use crate::verifier::global_function;
 
 #[map]
 static OVL_CAPTURE: Array<Control> = Array::pinned(1, 0);
@@ -74,22 +74,26 @@ impl Mirror for Skb {
 
 /// Copies a frame and the decision about it, if somebody captures at this place.
 #[inline(always)]
-pub fn decided<P: Aside>(packet: &P, place: Place, verdict: Result<&Verdict<'static>, DropReason>) {
+pub fn decided<P: Packet>(
+    packet: &P,
+    place: Place,
+    verdict: Result<&Verdict<'static>, DropReason>,
+) {
     if is_wanted(place) {
         let decision = match verdict {
             Ok(Verdict::Punt { reason, .. }) => Decision::ToAgent(*reason as u32),
             Ok(_) => Decision::Goes,
             Err(reason) => Decision::Dropped(reason as u32),
         };
-        packet.copy(place, packet.ifindex(), decision.encode());
+        copy(packet, place, packet.ifindex(), decision.encode());
     }
 }
 
 /// Copies a frame that leaves on an interface, if somebody captures at this place.
 #[inline(always)]
-pub fn goes<P: Aside>(packet: &P, place: Place, ifindex: u32) {
+pub fn goes<P: Packet>(packet: &P, place: Place, ifindex: u32) {
     if is_wanted(place) {
-        packet.copy(place, ifindex, 0);
+        copy(packet, place, ifindex, 0);
     }
 }
 
@@ -100,32 +104,34 @@ fn is_wanted(place: Place) -> bool {
         .is_some_and(|control| control.places & place as u32 != 0)
 }
 
-/// Copies a frame, unless capturing has ended, or is limited to another interface.
-#[inline(always)]
-pub fn copy<P: Mirror>(packet: &P, place: Place, ifindex: u32, detail: u32) {
-    let Some(control) = OVL_CAPTURE.get(0) else {
-        return;
-    };
-    // SAFETY: the helper only reads a clock.
-    let time_ns = unsafe { bpf_ktime_get_ns() };
-    let inner = matches!(place, Place::Sent | Place::Delivered);
-    let other = inner && control.ifindex != 0 && control.ifindex != ifindex;
-    if time_ns > control.until_ns || other {
-        return;
+global_function!(
+    /// Copies a frame, unless capturing has ended, or is limited to another interface. Returns whether it has.
+    fn copy<P: Hook>(packet: &mut P, place: Place, ifindex: u32, detail: u32) -> bool {
+        let Some(control) = OVL_CAPTURE.get(0) else {
+            return false;
+        };
+        // SAFETY: the helper only reads a clock.
+        let time_ns = unsafe { bpf_ktime_get_ns() };
+        let inner = matches!(place, Place::Sent | Place::Delivered);
+        let other = inner && control.ifindex != 0 && control.ifindex != ifindex;
+        if time_ns > control.until_ns || other {
+            return false;
+        }
+        let len = packet.len_now();
+        let copied = if len < control.snap {
+            len
+        } else {
+            control.snap
+        };
+        packet.mirror(&Header {
+            time_ns,
+            place: place as u32,
+            ifindex,
+            detail,
+            len,
+            copied,
+            gso_size: packet.gso_size(),
+        });
+        true
     }
-    let len = packet.len_now();
-    let copied = if len < control.snap {
-        len
-    } else {
-        control.snap
-    };
-    packet.mirror(&Header {
-        time_ns,
-        place: place as u32,
-        ifindex,
-        detail,
-        len,
-        copied,
-        gso_size: packet.gso_size(),
-    });
-}
+);

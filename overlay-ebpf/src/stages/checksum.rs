@@ -11,10 +11,11 @@ use overlay_common::punt::Kind;
 use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{ETH_LEN, Family, OUTER_V4_LEN};
 
-use crate::aside::{Aside as _, fits};
-use crate::decap::Decap as _;
-use crate::ended;
-use crate::packet::{Packet as _, Skb, UNTOUCHED};
+use super::decapsulate::Decap as _;
+use super::discard;
+use super::punt::{detour, fits};
+use crate::packet::{Packet as _, Skb};
+use crate::verifier::UNTOUCHED;
 
 const AF_INET: u32 = 2;
 const AF_INET6: u32 = 10;
@@ -22,12 +23,17 @@ const AF_PACKET: u32 = 17;
 const AF_XDP: u32 = 44;
 const ETHERTYPE_AT: usize = ETH_LEN - 2;
 
-/// Sends a frame from a port over the punt link, if its checksum may be forged. Otherwise returns [`UNTOUCHED`].
-/// This is a [global function](crate::packet::global_functions).
+/// Sends a frame from a port over the punt link, if its checksum may be forged. Then returns the hook's return value.
+#[inline(always)]
+pub fn complete(packet: &Skb) -> Option<i32> {
+    Some(ovl_complete_checksum(packet.ctx)).filter(|action| *action != UNTOUCHED)
+}
+
+/// This is a [global function](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn ovl_complete_checksum(ctx: *mut __sk_buff) -> i32 {
+extern "C" fn ovl_complete_checksum(ctx: *mut __sk_buff) -> i32 {
     let mut packet = Skb::new(ctx);
     // SAFETY: `ctx` is the program's own context, and a socket lives as long as its frame.
     let family = unsafe { (*ctx).__bindgen_anon_2.sk.as_ref() }.map(|socket| socket.family);
@@ -37,10 +43,10 @@ pub extern "C" fn ovl_complete_checksum(ctx: *mut __sk_buff) -> i32 {
     }
     match (is_offloaded(&mut packet), fits(&packet, OUTER_V4_LEN)) {
         (Ok(false), _) => UNTOUCHED,
-        (Ok(true), Ok(())) => packet.detour(Kind::ToCheck, packet.ifindex()),
+        (Ok(true), Ok(())) => detour(&packet, Kind::ToCheck, packet.ifindex()),
         // A router or a virtual machine must be able to send jumbo frames. Forging one takes CAP_NET_ADMIN.
         (Ok(true), Err(_)) if !matches!(family, Some(AF_PACKET | AF_XDP)) => UNTOUCHED,
-        (Err(reason), _) | (_, Err(reason)) => ended(&packet, Err(reason)),
+        (Err(reason), _) | (_, Err(reason)) => discard::on_error(&packet, Err(reason)),
     }
 }
 

@@ -1,4 +1,6 @@
-//! Adds outer headers.
+//! Adds outer headers, and sends the frame to its VTEP.
+
+use core::hint::black_box;
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
@@ -6,13 +8,124 @@ use aya_ebpf::bindings::{
 };
 use aya_ebpf::bpf_f_adj_room_encap_l2;
 use aya_ebpf::helpers::{bpf_skb_adjust_room, bpf_skb_change_head, bpf_xdp_adjust_head};
-use overlay_common::counters::DropReason;
-use overlay_common::outer::{OuterV4, OuterV6};
-use overlay_common::verdict::Frame;
-use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN};
+use overlay_common::capture::Place;
+use overlay_common::counters::{DropReason, Stat};
+use overlay_common::layout::{Config, VtepEntry};
+use overlay_common::outer::{Meta, OuterV4, OuterV6};
+use overlay_common::punt::Kind;
+use overlay_common::verdict::{Frame, Tables as _, Verdict};
+use overlay_common::wire::{
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV6_LEN, Ip16, OUTER_V4_LEN, OUTER_V6_LEN,
+};
 
+use super::{capture, encrypt, punt};
 use crate::internal_error::internal_error;
-use crate::packet::{Buffer, Packet, Skb, Xdp};
+use crate::maps::{Maps, counted};
+use crate::packet::{Buffer, Hook, Packet, Skb, Xdp};
+use crate::verifier::{Call, UNTOUCHED};
+use crate::{ipsec, underlay};
+
+/// Sends a frame to a VTEP, for [`Verdict::Encap`] or [`Verdict::Return`].
+#[inline(always)]
+pub fn send<P: Hook>(packet: &mut P, verdict: &Verdict<'static>) -> Result<i32, DropReason> {
+    Call::with(verdict, |call| send_in(packet, verdict, call))
+}
+
+/// The same within a [`Call`].
+#[inline(never)]
+pub fn send_in<P: Hook>(
+    packet: &mut P,
+    verdict: &Verdict<'static>,
+    call: Call,
+) -> Result<i32, DropReason> {
+    call.tell_apart();
+    let (vtep, dst, meta, vni): (&VtepEntry, &Ip16, Meta, u32) = match *verdict {
+        Verdict::Encap {
+            vtep,
+            dst,
+            meta,
+            vni,
+            ..
+        }
+        | Verdict::Return {
+            vtep,
+            dst,
+            meta,
+            vni,
+            ..
+        } => (vtep, dst, meta, vni),
+        _ => return Err(internal_error!()),
+    };
+    // After encapsulation, the kernel's device could no longer segment the frame.
+    if ipsec::device() != 0
+        && let Verdict::Encap { seal: false, .. } | Verdict::Return { seal: false, .. } = verdict
+        && let action = packet.send_by_stack(dst, vni, meta.tos)
+        && action != UNTOUCHED
+    {
+        return Ok(action);
+    }
+
+    let config = Maps.config().ok_or(DropReason::UnknownPort)?;
+    let encapsulated = match Family::of(&vtep.src_ip) {
+        Family::V4 => encap(packet, &OuterV4::to_vtep(config, vtep, dst, meta, vni)),
+        Family::V6 => encap_v6(packet, config, verdict),
+    };
+    // Read the verdict again, so that nothing of it is on the stack while `encap` needs the space.
+    let (Verdict::Encap { vtep, seal, .. } | Verdict::Return { vtep, seal, .. }) =
+        *black_box(verdict)
+    else {
+        return Err(internal_error!());
+    };
+    match encapsulated {
+        Ok(()) if seal => Ok(encrypt::to_crypt(packet, Kind::ToSeal)),
+        Ok(()) => {
+            capture::goes(packet, Place::Left, vtep.ifindex);
+            counted(underlay::send(packet, vtep.ifindex), Stat::Encapsulated)
+        }
+        Err(EncapError::Unable) => Ok(punt::segment_and_send(packet)),
+        Err(EncapError::Failed(reason)) => Err(reason),
+    }
+}
+
+/// Adds outer headers. If the kernel can't treat them as a tunnel ([`EncapError::Unable`]), they
+/// are mere bytes to it, and the frame must be [segmented](punt::segment_and_send).
+#[inline(never)]
+fn encap<P: Encap, H: Headers>(packet: &mut P, outer: &H) -> Result<(), EncapError> {
+    let encapsulated = packet.encap(outer);
+    if matches!(encapsulated, Err(EncapError::Unable)) {
+        punt::fits(packet, H::LEN)?;
+        packet.prepend(outer)?;
+    }
+    encapsulated
+}
+
+/// The same over IPv6. The data for these headers needs stack space of its own, hence a separate
+/// function.
+#[inline(never)]
+fn encap_v6<P: Encap>(
+    packet: &mut P,
+    config: &Config,
+    verdict: &Verdict<'static>,
+) -> Result<(), EncapError> {
+    let (Verdict::Encap {
+        vtep,
+        dst,
+        meta,
+        vni,
+        ..
+    }
+    | Verdict::Return {
+        vtep,
+        dst,
+        meta,
+        vni,
+        ..
+    }) = *verdict
+    else {
+        return Err(EncapError::Failed(internal_error!()));
+    };
+    encap(packet, &OuterV6::to_vtep(config, vtep, dst, meta, vni))
+}
 
 /// Why a frame got no outer headers.
 pub enum EncapError {

@@ -1,4 +1,4 @@
-//! The maps of policies, and a cache of their decisions for each CPU.
+//! Applies policies and rate limits. This module has their maps, and a cache of their decisions for each CPU.
 //!
 //! A cached flow skips the rules and conntrack. Its slot lasts for less than a second, so that its
 //! conntrack entry stays fresh, and until the agent changes a map: see [`crate::cache`].
@@ -10,14 +10,19 @@ use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::maps::{HashMap, LpmTrie, PerCpuArray};
 use overlay_common::conntrack::{FlowKey, Scratch};
 use overlay_common::counters::DropReason;
+use overlay_common::layout::MARK_UNFILTERED;
 use overlay_common::policy::audit::{self, AuditKey};
 use overlay_common::policy::{self, Direction, Filter, Passage, RuleKey, Rules};
 use overlay_common::sizes;
+use overlay_common::verdict::Verdict;
 use overlay_common::wire::{half, ip_eq, word};
 
+use super::discard;
 use crate::atomic::exchange;
 use crate::cache::{GOLDEN, generation};
-use crate::maps::{Maps, aligned, count_drop, lent};
+use crate::maps::{Maps, aligned, count_drop};
+use crate::packet::Packet;
+use crate::verifier::{Admission, global_function, lent};
 
 #[map]
 static OVL_FILTERS: HashMap<u32, Filter> = HashMap::pinned(4096, BPF_F_NO_PREALLOC);
@@ -51,6 +56,46 @@ struct Slot {
     flow: FlowKey,
 }
 
+/// Applies the ingress policies of the local container that the verdict leads to, if there is one.
+#[inline(always)]
+pub fn admit<P: Packet>(packet: &P, verdict: &Verdict<'static>) -> Result<(), DropReason> {
+    let (at, vni, port) = verdict.policed();
+    if vni != 0 {
+        filter_to(packet, at as u32, vni, port).result()?;
+    }
+    Ok(())
+}
+
+global_function!(
+    /// Applies the filter of `port` to a frame for it. Its Ethernet header is at `at`.
+    pub fn filter_to<P: Hook>(packet: &mut P, at: u32, vni: u32, port: u32) -> Admission {
+        let passage = policy::filter(packet, at as usize, &Maps, (vni, port), Direction::Ingress);
+        Admission::of(passage.map(drop))
+    }
+
+    /// Applies the filter of `port` to a frame from it.
+    pub fn filter_from<P: Hook>(packet: &mut P, vni: u32, port: u32) -> Admission {
+        let passage = policy::filter(packet, 0, &Maps, (vni, port), Direction::Egress);
+        if passage == Ok(Passage::ViaHost) {
+            packet.set_mark(MARK_UNFILTERED);
+        }
+        Admission::of(passage.map(drop))
+    }
+
+    /// See [`Frame::audit`](overlay_common::verdict::Frame::audit).
+    pub fn audit_flow<P: Hook>(
+        packet: &mut P,
+        scratch: *mut Scratch,
+        at: u32,
+        is_egress: bool,
+    ) -> u32 {
+        if lent(scratch).is_some_and(|scratch| audit(scratch, is_egress)) {
+            discard::report_drop(packet, DropReason::PolicyAudit as u32, at != 0);
+        }
+        0
+    }
+);
+
 /// The filter of a port.
 #[inline(always)]
 pub fn filter(port: u32) -> Option<&'static Filter> {
@@ -74,7 +119,7 @@ impl Rules for Maps {
 }
 
 /// See [`policy::actions`]. This is a global function: see
-/// [`global_functions`](crate::packet::global_functions).
+/// [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -87,7 +132,7 @@ extern "C" fn ovl_actions(scratch: *mut Scratch) -> u32 {
 
 /// Records a frame that has audited rules. Counts it and returns true if they would drop it.
 #[inline(always)]
-pub fn audit(Scratch { packet, policy, .. }: &mut Scratch, is_egress: bool) -> bool {
+fn audit(Scratch { packet, policy, .. }: &mut Scratch, is_egress: bool) -> bool {
     let actions = policy.audited.into();
     // Policies can't name frames that aren't IP.
     if audit::needs_allow_rule(actions) && packet.version != 0 {

@@ -1,4 +1,4 @@
-//! Removes outer headers.
+//! Removes outer headers, and delivers the frame to a local port.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_FIXED_GSO,
@@ -7,16 +7,22 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::{
     bpf_skb_adjust_room, bpf_skb_change_proto, bpf_skb_change_tail, bpf_xdp_adjust_head,
 };
-use overlay_common::counters::DropReason;
-use overlay_common::verdict::{EcnRewrite, Frame};
+use overlay_common::capture::Place;
+use overlay_common::counters::{DropReason, Stat};
+use overlay_common::punt::Kind;
+use overlay_common::verdict::{EcnRewrite, Frame, Verdict};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, be16};
 
+use super::balance::{self, Answered};
+use super::{Origin, capture, forward, punt, unwrap};
+use crate::ingress;
 use crate::internal_error::internal_error;
-use crate::packet::{Buffer, Packet, Skb, Xdp};
+use crate::maps::counted;
+use crate::packet::{Buffer, Hook, Packet, Skb, Xdp};
+use crate::verifier::Call;
 
 /// Clears the tunnel's GSO type, which would make a NIC misread the packet if it is forwarded. Older
-/// kernels refuse the flag. They segment such packets on their way to the router, whose port lacks the
-/// tunnel offloads.
+/// kernels lack the flag: see [`unwrap`].
 const BPF_F_ADJ_ROOM_DECAP_L4_UDP: u32 = 1 << 10;
 
 /// A frame whose outer headers can be removed.
@@ -24,9 +30,83 @@ pub trait Decap: Packet {
     fn decap(&mut self, family: Family) -> Result<(), DropReason>;
 }
 
+/// Carries out [`Verdict::Decap`].
+#[inline(always)]
+pub fn deliver<P: Hook>(
+    packet: &mut P,
+    verdict: &Verdict<'static>,
+    origin: Origin,
+) -> Result<i32, DropReason> {
+    Call::with(verdict, |call| deliver_in(packet, verdict, origin, call))
+}
+
+#[inline(never)]
+fn deliver_in<P: Hook>(
+    packet: &mut P,
+    verdict: &Verdict<'static>,
+    origin: Origin,
+    call: Call,
+) -> Result<i32, DropReason> {
+    call.tell_apart();
+    let Verdict::Decap {
+        ifindex,
+        family,
+        ecn,
+        answer,
+        router,
+        entered,
+        task,
+        ..
+    } = *verdict
+    else {
+        return Err(internal_error!());
+    };
+    match family {
+        Family::V4 => decap(packet, Family::V4, ecn)?,
+        Family::V6 => decap_v6(packet, ecn)?,
+    }
+    if entered != 0 {
+        ingress::track_ingress(packet, entered, ifindex, false).result()?;
+    }
+    let Answered::To(port) = balance::restore_vip(packet, answer, ifindex)? else {
+        return Ok(punt::detour(packet, Kind::ToRedispatch, ifindex));
+    };
+    capture::goes(packet, Place::Delivered, port);
+    match origin {
+        // Frames from the agent have come over a veth of its own. The port's normal receive
+        // path is right for every protocol.
+        Origin::Agent => counted(packet.redirect(port), Stat::AgentToPort),
+        _ if !router && port == ifindex => counted(
+            forward::to_container(packet, task, ifindex),
+            Stat::Decapsulated,
+        ),
+        Origin::Uplink => counted(unwrap::to_host(packet, port), Stat::Routed),
+        _ => counted(packet.redirect(port), Stat::Routed),
+    }
+}
+
+/// Removes the outer headers. Updates the inner ECN field before.
+#[inline(always)]
+fn decap<P: Decap>(
+    packet: &mut P,
+    family: Family,
+    ecn: Option<EcnRewrite>,
+) -> Result<(), DropReason> {
+    if let Some(ecn) = ecn {
+        rewrite_ecn(packet, family, ecn)?;
+    }
+    packet.decap(family)
+}
+
+/// The same over IPv6.
+#[inline(never)]
+fn decap_v6<P: Decap>(packet: &mut P, ecn: Option<EcnRewrite>) -> Result<(), DropReason> {
+    decap(packet, Family::V6, ecn)
+}
+
 /// Updates the inner header's ECN field, while the outer headers are still there.
 #[inline(always)]
-pub fn rewrite_ecn<P: Packet>(
+fn rewrite_ecn<P: Packet>(
     packet: &mut P,
     family: Family,
     ecn: EcnRewrite,
@@ -73,7 +153,8 @@ impl Decap for Skb {
         };
         let inner_ip = outer_len + ETH_LEN;
         pad(self, (inner_ip + kept) as u32)?;
-        if self.gso_size() != 0
+        if !unwrap::keeps_tunnel_gso()
+            && self.gso_size() != 0
             && shrink(self, outer_len, flag | BPF_F_ADJ_ROOM_DECAP_L4_UDP).is_ok()
         {
             return self.store(0, eth);

@@ -1,21 +1,27 @@
 //! The way of frames to the crypt workers. ESP packets mostly come one by one, so it has to be short.
 
+use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_MMAPABLE;
 use aya_ebpf::helpers::{bpf_get_smp_processor_id, bpf_ktime_get_coarse_ns};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
 use overlay_common::TICK_SHIFT;
-use overlay_common::counters::DropReason;
+use overlay_common::counters::{DropReason, Stat};
 use overlay_common::esp;
 use overlay_common::fair_queue::{self, Entry, Ticket};
 use overlay_common::layout::Config;
 use overlay_common::punt::{self, ETH_P_TO_CRYPT, Kind};
-use overlay_common::verdict::Frame as _;
-use overlay_common::wire::{ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN};
+use overlay_common::verdict::{Frame as _, Tables as _};
+use overlay_common::wire::{
+    ETH_LEN, ETH_P_IP, IPV4_LEN, IPV6_LEN, OUTER_V4_LEN, OUTER_V6_LEN, PROTO_TCP,
+};
 
+use super::discard;
+use super::punt::mark;
 use crate::internal_error::internal_error;
-use crate::maps::aligned;
+use crate::maps::{Maps, aligned, counted};
 use crate::packet::{Packet, Skb, Xdp};
+use crate::verifier::global_function;
 
 /// An ordinary GSO packet with outer headers is smaller.
 const LARGEST_FRAME: u32 = 66_000;
@@ -23,18 +29,67 @@ const LARGEST_FRAME: u32 = 66_000;
 /// See [`names::CRYPT_FAR`](overlay_common::layout::names::CRYPT_FAR).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
-static OVL_CRYPT_FAR: u32 = 0;
+static OVL_CRYPT_FAR: Global<u32> = Global::new(0);
+/// See [`names::SINGLE_UDP`](overlay_common::layout::names::SINGLE_UDP).
+// SAFETY: nothing else has this name.
+#[unsafe(no_mangle)]
+static OVL_SINGLE_UDP: Global<u8> = Global::new(0);
 
 /// Pinned, because a restarted agent's workers begin with the last agent's programs.
 #[map]
 static OVL_CRYPT_FLOWS: Array<Entry> = Array::pinned(fair_queue::FLOWS, BPF_F_MMAPABLE);
+
+global_function!(
+    /// Gives a frame with outer headers to a crypt worker. If no worker runs, the frame is lost,
+    /// because it must not be sent in any other way.
+    pub fn to_crypt<P: Hook>(packet: &mut P, kind: Kind) -> i32 {
+        let given = Maps.config().ok_or(DropReason::NoAgent).and_then(|config| {
+            if is_to_be_cut(packet, kind) {
+                mark(packet, kind, None)?;
+                return packet.redirect(config.punt_ifindex);
+            }
+            enqueue(packet, kind)?;
+            let stat = if matches!(kind, Kind::ToSeal) {
+                Stat::ToSeal
+            } else {
+                Stat::ToOpen
+            };
+            counted(packet.to_workers(config), stat)
+        });
+        given.unwrap_or_else(|reason| discard::drop_frame(packet, reason, true))
+    }
+);
+
+/// Whether a frame with outer headers must be segmented before a crypt worker can have it: if it is
+/// a UDP super-packet, and packet sockets don't support these.
+#[inline(always)]
+fn is_to_be_cut<P: Packet>(packet: &P, kind: Kind) -> bool {
+    if packet.gso_size() == 0 || OVL_SINGLE_UDP.load() == 0 {
+        return false;
+    }
+    // ESP packets are in UDP.
+    !matches!(kind, Kind::ToSeal)
+        || match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
+            Some(ETH_P_IP) => !is_tcp(packet, OUTER_V4_LEN),
+            _ => !is_tcp(packet, OUTER_V6_LEN),
+        }
+}
+
+/// Whether the inner frame, which starts at `at`, contains TCP.
+#[inline(always)]
+fn is_tcp<P: Packet>(packet: &P, at: usize) -> bool {
+    match packet.load(at + ETH_LEN - 2).map(u16::from_be_bytes) {
+        Some(ETH_P_IP) => matches!(packet.load(at + ETH_LEN + 8), Some([_, PROTO_TCP])),
+        _ => matches!(packet.load(at + ETH_LEN + 6), Some([PROTO_TCP, _])),
+    }
+}
 
 /// Admits a frame to a worker's queue, and writes its marker, which ends with a [`Ticket`].
 ///
 /// # Errors
 /// Returns [`DropReason::CryptOverload`] if its flow's backlog is too long.
 #[inline(always)]
-pub fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> {
+fn enqueue<P: Packet>(packet: &mut P, kind: Kind) -> Result<(), DropReason> {
     let flow = match packet.load(ETH_LEN - 2).map(u16::from_be_bytes) {
         Some(ETH_P_IP) => flow_index(packet, kind, ETH_LEN + IPV4_LEN, 4),
         _ => flow_index(packet, kind, ETH_LEN + IPV6_LEN, 16),
@@ -99,8 +154,6 @@ impl Crypt for Skb {
             return self.redirect(config.crypt_ifindex);
         }
         self.store(ETH_LEN - 2, &ETH_P_TO_CRYPT.to_be_bytes())?;
-        // SAFETY: this constant is set before the program is loaded. The read is volatile, because
-        // the compiler must not assume the value from above.
-        self.enter(unsafe { (&raw const OVL_CRYPT_FAR).read_volatile() })
+        self.enter(OVL_CRYPT_FAR.load())
     }
 }
