@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_common::service::{Peer, SLOTS, STICKY, SlotKey};
+use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, STICKY, SlotKey};
 use overlay_common::wire::{Family, Ip16, UNSPECIFIED, ip16};
 
 use super::claims::Owner;
@@ -359,7 +359,11 @@ fn slots(
     });
     // MACs are unique among a network's endpoints, and the same on all hosts.
     let names: Vec<String> = peers.iter().map(|p| MacAddr(p.mac).to_string()).collect();
-    let slots = maglev::table(&names, SLOTS as usize);
+    let slots = match peers.len() {
+        // The first slots stand in for all others.
+        1 => vec![0; RESERVED_SLOTS as usize],
+        _ => maglev::table(&names, SLOTS as usize),
+    };
     let mut table: Vec<Peer> = slots.into_iter().map(|i| peers[i]).collect();
     if let Some(first) = table.first_mut().filter(|_| service.balancing.sticky) {
         first.port = STICKY;

@@ -2,7 +2,7 @@
 
 use overlay_common::layout::{FDB_BACKEND, FdbKey, PORT_BACKEND, PORT_REDIRECTS, PORT_ROUTER};
 use overlay_common::redispatch::tasks::FIRST_SLOT;
-use overlay_common::service::{SLOTS, SlotKey};
+use overlay_common::service::{RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, SWARM_LABEL, TaskSpec};
 use overlay_core::tables::{AgentState, LocalVtep, MapContents, MapUpdate};
@@ -88,7 +88,7 @@ fn backends_on_all_hosts_share_the_slots_while_they_are_there() {
     // When its host is gone, the other backend gets its slots.
     tables.vtep_remove(far);
     drain(&mut tables, &mut maps);
-    assert_eq!(shares(&maps), [(own(2), SLOTS as usize)]);
+    assert_eq!(shares(&maps), [(own(2), RESERVED_SLOTS as usize)]);
     // It no longer belongs to a service.
     tables.port_up(7, &task(2, None)).unwrap();
     drain(&mut tables, &mut maps);
