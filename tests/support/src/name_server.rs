@@ -4,6 +4,7 @@
 //! |---|---|
 //! | A or AAAA of a name that was [set](NameServer::set) | a CNAME record, and its addresses with a TTL of 0 |
 //! | A of a name that ends with `example.test` | [`NameServer::ADDRESS`] |
+//! | AAAA of such a name | no address, and an SOA record |
 //! | TXT of such a name | [`NameServer::TEXTS`] records, 53 KB in all; truncated over UDP |
 //! | a name that ends with `silent.test` | none |
 //! | any other | no such name |
@@ -25,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const HEADER: usize = 12;
 const A: u8 = 1;
 const CNAME: u8 = 5;
+const SOA: u8 = 6;
 const TXT: u8 = 16;
 const AAAA: u8 = 28;
 
@@ -219,6 +221,12 @@ impl Shared {
                 data.len() as u8,
             ]);
             response.extend(data);
+        }
+        if is_known && count == 0 {
+            // Both of its names are the root, and each of its five numbers is 60.
+            response.extend([0xc0, owner, 0, SOA, 0, 1, 0, 0, 0, ttl, 0, 22, 0, 0]);
+            response.extend([0, 0, 0, ttl].repeat(5));
+            response[9] = 1;
         }
         if response.len() > limit {
             response.truncate(at + 5);

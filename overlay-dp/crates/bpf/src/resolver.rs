@@ -12,7 +12,7 @@ use aya::programs::SkLookup;
 use aya::programs::links::FdLink;
 use aya::{Ebpf, EbpfLoader};
 use overlay_api::instance::LAYOUT_VERSION;
-use overlay_common::resolver::{DEADLINE, PROGRAM, SOCKETS, TCP, UDP, WATCHED};
+use overlay_common::resolver::{DEADLINE, IMPATIENT_UDP, PROGRAM, SOCKETS, TCP, UDP, WATCHED};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -125,24 +125,38 @@ impl ResolverHook {
     }
 
     /// Passes the queries to these sockets, until they are closed or the [`ResolverDeadline`] passes. They must
-    /// have been created in the namespace.
+    /// have been created in the namespace. With `is_impatient`, a short stall of the agent is enough for Docker's resolver
+    /// to get the UDP queries.
     ///
     /// # Errors
     /// Fails if no program is attached, or if the kernel refuses.
-    pub fn set_sockets(&self, udp: &impl AsRawFd, tcp: &impl AsRawFd) -> Result<()> {
-        let (mut sockets, first) = self.sockets()?;
-        sockets.set(first + UDP, udp, 0)?;
+    pub fn set_sockets(
+        &self,
+        udp: &impl AsRawFd,
+        tcp: &impl AsRawFd,
+        is_impatient: bool,
+    ) -> Result<()> {
+        let (mut sockets, first, len) = self.sockets()?;
+        let (mut used, mut other) = (first + UDP, IMPATIENT_UDP);
+        if is_impatient && len > IMPATIENT_UDP {
+            (used, other) = (other, used);
+        }
+        sockets.set(used, udp, 0)?;
+        // This fails if the entry is empty.
+        let _ = sockets.clear_index(&other);
         Ok(sockets.set(first + TCP, tcp, 0)?)
     }
 
     /// Leaves new queries to Docker's resolver. The sockets keep those that they have received.
     ///
     /// # Errors
-    /// Fails if no sockets are set.
+    /// Fails if no program is attached.
     pub fn unset_sockets(&self) -> Result<()> {
-        let (mut sockets, first) = self.sockets()?;
-        sockets.clear_index(&(first + UDP))?;
-        Ok(sockets.clear_index(&(first + TCP))?)
+        let (mut sockets, _, len) = self.sockets()?;
+        for index in 0..len {
+            let _ = sockets.clear_index(&index);
+        }
+        Ok(())
     }
 
     /// Removes the program, if there is one.
@@ -153,15 +167,12 @@ impl ResolverHook {
         Bpf::unpin_all(&self.0)
     }
 
-    /// The map, and the index of our first socket there: see [`WATCHED`].
-    fn sockets(&self) -> Result<(SockMap<MapData>, u32)> {
+    /// The map, the index of our first socket there (see [`WATCHED`]), and the map's size.
+    fn sockets(&self) -> Result<(SockMap<MapData>, u32, u32)> {
         let map = MapData::from_pin(self.0.join(SOCKETS))?;
-        let first = if map.info()?.max_entries() > WATCHED {
-            WATCHED
-        } else {
-            0
-        };
-        Ok((Map::SockMap(map).try_into()?, first))
+        let len = map.info()?.max_entries();
+        let first = if len > WATCHED { WATCHED } else { 0 };
+        Ok((Map::SockMap(map).try_into()?, first, len))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Answers queries for Swarm's services without waiting for Docker's resolver. No I/O.
 //!
-//! [`Names`] can't prove what Docker would answer: it lacks the networks of other drivers, containers' host names
-//! and aliases, and the order of a container's networks. So Docker confirms each answer once. The confirmation ends
-//! with any change of the names, and is renewed in the background for the changes that they don't show.
+//! [`Names`] lacks the networks of other drivers, plain containers' aliases, and the order of a container's networks.
+//! Where these could matter, Docker confirms each answer once. An answer ends with any change of the names, and Docker
+//! renews it in the background for the changes that they don't show.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,6 +12,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{RData, RecordType};
 
 use crate::answer::Random;
+use crate::swarm::DOCKERS_TTL;
 use crate::wire::is_truncated;
 use crate::{Names, Question, ServiceName, addresses_in, encode, find};
 
@@ -24,7 +25,7 @@ const MAX_LIFETIME: Duration = Duration::from_secs(60);
 /// The number of answers after which a client's table starts over.
 const CAPACITY: usize = 1024;
 
-/// The answers that Docker's resolver has confirmed for one client.
+/// The answers that Docker's resolver has confirmed for one client, or that the tasks prove.
 #[derive(Debug, Default)]
 pub struct ConfirmedAnswers(HashMap<(String, RecordType), Entry>);
 
@@ -73,6 +74,16 @@ impl ConfirmedAnswers {
             response,
             needs_renewal,
         })
+    }
+
+    /// Returns and records the response if nobody else could have the name. The client must have no other networks
+    /// than those in which `service` was looked for.
+    pub fn prove(&mut self, service: &ServiceName<'_>, now: Instant, seed: u64) -> Option<Vec<u8>> {
+        let records = Vec::from_iter(service.proven_addresses()?.map(RData::from));
+        let response = encode_whole(service.question, records.clone(), DOCKERS_TTL, seed)?;
+        let entry = Entry::new(records, DOCKERS_TTL, service.serial(), now);
+        self.insert(key(service.question), entry);
+        Some(response)
     }
 
     /// Returns those addresses of an expired confirmation that still have the name. This is for when Docker is slow.
@@ -124,22 +135,39 @@ impl ConfirmedAnswers {
         let stable_since = previous
             .filter(|previous| previous.serial == serial && previous.records == records)
             .map_or(now, |previous| previous.stable_since);
-        if self.0.len() >= CAPACITY {
-            self.0.clear();
-        }
         let others = addresses.iter().filter(|(ip, _)| !service.owns(*ip));
+        let ttl = addresses.first().map_or(0, |(_, ttl)| *ttl);
         let entry = Entry {
-            records,
             containers: others
                 .filter_map(|(ip, _)| Some((*ip, service.container_at(*ip)?.to_owned())))
                 .collect(),
-            ttl: addresses.first().map_or(0, |(_, ttl)| *ttl),
-            serial,
             stable_since,
-            renew_at: now + RENEW_AFTER,
             expires: now + (now - stable_since).clamp(MIN_LIFETIME, MAX_LIFETIME),
+            ..Entry::new(records, ttl, serial, now)
         };
+        self.insert(key, entry);
+    }
+
+    fn insert(&mut self, key: (String, RecordType), entry: Entry) {
+        if self.0.len() >= CAPACITY {
+            self.0.clear();
+        }
         self.0.insert(key, entry);
+    }
+}
+
+impl Entry {
+    /// An answer that is new at `now`.
+    fn new(records: Vec<RData>, ttl: u32, serial: u32, now: Instant) -> Entry {
+        Entry {
+            records,
+            containers: Vec::new(),
+            ttl,
+            serial,
+            stable_since: now,
+            renew_at: now + RENEW_AFTER,
+            expires: now + MIN_LIFETIME,
+        }
     }
 }
 

@@ -36,6 +36,7 @@ mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
 mod names;
+mod outside;
 pub mod path;
 mod question;
 mod quota;
@@ -52,6 +53,7 @@ pub use answer::{Outcome, answer, answer_link, confirms_absence, is_private_doma
 pub use confirmed::{Confirmed, ConfirmedAnswers};
 pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
+pub use outside::OutsideAnswers;
 pub use question::{Question, Transport};
 pub use quota::{Pool, Quota, Slot};
 pub use resolv::{name_servers, search_domains};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use overlay_core::cluster_state::MAX_ALIASES;
 use overlay_core::model::placeholder::is_placeholder;
 use overlay_core::model::{Endpoint, HostId, Network, ServicePort, Vni, covers};
 
@@ -43,6 +44,10 @@ pub(crate) struct Zone {
     services: BTreeMap<String, Vec<Key>>,
     /// Swarm's tasks by their own aliases, likewise.
     task_aliases: BTreeMap<String, Vec<Key>>,
+    /// Swarm's tasks by their host names, likewise.
+    hostnames: BTreeMap<String, Vec<Key>>,
+    /// The number of containers that [may have further names](hides_names).
+    opaque: usize,
     /// The service that has last had each of Swarm's VIPs, in lower case, until a container gets the address.
     /// Docker's resolver may keep an alias beyond the removal of its service.
     vip_owners: BTreeMap<IpAddr, String>,
@@ -254,13 +259,20 @@ impl Zone {
         keys.filter_map(|key| self.endpoint(key))
     }
 
+    /// The containers with this name or host name. `None` if some container may have names that it hasn't announced.
+    pub fn containers_named(&self, name: &str) -> Option<impl Iterator<Item = &Endpoint>> {
+        let keys = [self.named.get(&inverted(name)), self.hostnames.get(name)];
+        let found = keys
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|key| self.endpoint(key));
+        (self.opaque == 0).then_some(found.filter(|endpoint| !endpoint.router))
+    }
+
     /// The service of Swarm that has, or has last had, a VIP.
     pub fn vip_owner(&self, vip: IpAddr) -> Option<&str> {
         self.vip_owners.get(&vip).map(String::as_str)
-    }
-
-    pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.values()
     }
 
     pub fn has_services(&self) -> bool {
@@ -310,6 +322,10 @@ impl Zone {
         for alias in task_aliases(&endpoint) {
             add(&mut self.task_aliases, alias, &key);
         }
+        if let Some(name) = hostname(&endpoint) {
+            add(&mut self.hostnames, name, &key);
+        }
+        self.opaque += usize::from(hides_names(&endpoint));
         self.endpoints.insert(key, endpoint);
     }
 
@@ -327,6 +343,10 @@ impl Zone {
         for alias in task_aliases(&endpoint) {
             take(&mut self.task_aliases, alias, key);
         }
+        if let Some(name) = hostname(&endpoint) {
+            take(&mut self.hostnames, name, key);
+        }
+        self.opaque -= usize::from(hides_names(&endpoint));
         for ip in &endpoint.ips {
             take(&mut self.addresses, *ip, key);
         }
@@ -336,6 +356,26 @@ impl Zone {
 fn task_aliases(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     let aliases = endpoint.task_spec.iter().flat_map(|spec| &spec.aliases);
     aliases.map(|alias| alias.to_ascii_lowercase())
+}
+
+fn hostname(endpoint: &Endpoint) -> Option<String> {
+    Some(
+        endpoint
+            .task_spec
+            .as_ref()?
+            .hostname
+            .as_ref()?
+            .to_ascii_lowercase(),
+    )
+}
+
+/// Only Swarm's tasks announce all their names, once they have been ready, and unless they have too many.
+fn hides_names(endpoint: &Endpoint) -> bool {
+    !endpoint.router
+        && endpoint
+            .task_spec
+            .as_ref()
+            .is_none_or(|spec| spec.aliases.len() >= MAX_ALIASES)
 }
 
 fn other_names(endpoint: &Endpoint) -> impl Iterator<Item = &String> {

@@ -16,6 +16,8 @@ pub struct Facts {
     pub is_isolated: bool,
     /// Whether the client has too many queries that wait.
     pub is_busy: bool,
+    /// Whether the client has an earlier response for this outside name that can be repeated.
+    pub is_cached: bool,
     /// What the client's policies say about the name, if it is an outside one.
     pub verdict: Verdict,
     /// What is known about it as the name of one of Swarm's services.
@@ -62,11 +64,11 @@ pub enum Service {
     /// No task on the client's networks has it, or it may be a link's.
     #[default]
     None,
-    /// Docker has confirmed a response for this client, and no name has changed since.
+    /// Docker has confirmed a response for this client, or the tasks prove it, and no name has changed since.
     Confirmed,
     /// Docker has confirmed addresses for this client earlier, and they still have the name.
     Expired,
-    /// No other network, link or container could have the name.
+    /// No other network, link or container could have the name, but Docker may know other tasks.
     Unique,
     /// Only Docker knows what the name stands for.
     Unproven,
@@ -99,6 +101,8 @@ pub enum Action {
     SendService,
     /// Send the response of Docker's resolver.
     SendDockers,
+    /// Repeat the client's earlier response.
+    SendCached,
     /// Send "no such name", and report that a policy has refused the query.
     Refuse,
     /// Send a temporary error.
@@ -124,10 +128,10 @@ pub enum Action {
 impl Action {
     /// Whether the query has to wait, and so needs one of its client's slots.
     pub fn waits(self) -> bool {
-        use Action::{Drop, Fail, Refuse, SendDockers, SendOwn, SendService, Shed};
+        use Action::{Drop, Fail, Refuse, SendCached, SendDockers, SendOwn, SendService, Shed};
         !matches!(
             self,
-            Drop | SendOwn | SendService | SendDockers | Refuse | Fail | Shed
+            Drop | SendOwn | SendService | SendDockers | SendCached | Refuse | Fail | Shed
         )
     }
 }
@@ -160,6 +164,10 @@ pub fn decide(facts: &Facts) -> Action {
         }
         (_, Service::Expired | Service::Unique, Docker::NotAsked) if facts.is_busy => {
             Action::SendService
+        }
+        // A policy must see each response that it opens addresses for.
+        (_, Service::None, _) if facts.is_cached && verdict == Verdict::Unrestricted => {
+            Action::SendCached
         }
         _ if facts.is_busy => Action::Shed,
         _ if !is_docker => Action::ForwardToHost,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
-use overlay_dns::{ConfirmedAnswers, Quota};
+use overlay_dns::{ConfirmedAnswers, OutsideAnswers, Quota};
 use parking_lot::{Mutex, RwLock};
 
 /// The average time between a client's queries. Docker's resolver has no limit, and takes 12 µs for a query on a
@@ -28,6 +28,8 @@ pub struct Client {
     pub quota: Arc<Quota>,
     /// Its answers for Swarm's services. This is locked after the names.
     pub confirmed: Mutex<ConfirmedAnswers>,
+    /// Its responses for outside names.
+    pub cached: Mutex<OutsideAnswers>,
     /// Its token bucket: the time at which that will be full again.
     full_at: Mutex<Instant>,
     /// The names that Docker's resolver doesn't have, and when that knowledge expires.
@@ -54,6 +56,7 @@ impl Client {
             quota,
             outside_names: Mutex::default(),
             confirmed: Mutex::default(),
+            cached: Mutex::default(),
             full_at: Mutex::new(Instant::now()),
         }
     }

@@ -160,10 +160,14 @@ impl Dns {
         }
         self.gateway.set_port(*key, scope);
         self.replace_local([before, after].map(|it| Some(&it.as_ref()?.port)));
-        if let (Some(Port { port, .. }), None) = (before, after)
-            && port.docker.is_some()
-        {
-            self.docker.containers().remove(*key);
+        match (before, after) {
+            (Some(Port { port, .. }), None) if port.docker.is_some() => {
+                self.docker.containers().remove(*key)
+            }
+            (_, Some(Port { port, .. })) if port.docker.is_some() => {
+                self.docker.containers().on_change(*key)
+            }
+            _ => {}
         }
     }
 

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::client::Client;
+use super::client::{Client, Scope};
 use super::counters::Counters;
 use super::docker::DockerResolver;
 use super::podman::Podman;
@@ -194,9 +194,26 @@ impl Resolver {
             .fetch_add(queries.into(), Ordering::Relaxed);
     }
 
+    /// Whether Docker's resolver has all names of a container, and no policy depends on who answers it.
+    pub fn can_docker_stand_in(&self, client: &Client) -> bool {
+        let scope = client.scope.read();
+        self.is_only_in_swarm(&scope)
+            && !scope
+                .ports
+                .iter()
+                .any(|port| self.watch.needs_queries(*port))
+    }
+
     /// Counters of what was done with queries.
     pub fn counters(&self) -> BTreeMap<String, u64> {
         self.counters.read(&self.queue)
+    }
+
+    /// Whether all networks of a Docker container are ours and belong to Swarm.
+    fn is_only_in_swarm(&self, scope: &Scope) -> bool {
+        let names = self.names.read();
+        scope.networks.iter().all(|vni| names.is_swarm(*vni))
+            && self.watch.has_only_ours(&scope.ports)
     }
 
     /// A TCP client doesn't repeat a query, so the rate limit delays it instead of dropping it.

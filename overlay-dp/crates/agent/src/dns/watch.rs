@@ -195,9 +195,12 @@ impl Watch {
         self.any(ports, |port| matches(&port.network_names))
     }
 
-    /// Whether the container with these ports is also on networks of other drivers.
-    pub fn has_foreign_networks(&self, ports: &[u32]) -> bool {
-        self.any(ports, |port| port.has_foreign_networks)
+    /// Whether Docker shows no other networks for a container than those of these ports. While a container starts,
+    /// Docker may list a network without its driver.
+    pub fn has_only_ours(&self, ports: &[u32]) -> bool {
+        !self.any(ports, |port| {
+            port.has_foreign_networks || port.network_names.len() != ports.len()
+        })
     }
 
     /// An address of the container with these ports.

@@ -7,8 +7,8 @@ fn all_facts() -> impl Iterator<Item = Facts> {
         values[std::mem::replace(index, *index / values.len()) % values.len()]
     }
     (0..).map_while(|mut index| {
-        let [is_docker, is_learning, is_isolated, is_busy] =
-            [(); 4].map(|()| take(&mut index, &[false, true]));
+        let [is_docker, is_learning, is_isolated, is_busy, is_cached] =
+            [(); 5].map(|()| take(&mut index, &[false, true]));
         let facts = Facts {
             own: take(
                 &mut index,
@@ -54,6 +54,7 @@ fn all_facts() -> impl Iterator<Item = Facts> {
             is_learning,
             is_isolated,
             is_busy,
+            is_cached,
         };
         (index == 0).then_some(facts)
     })
@@ -94,6 +95,16 @@ fn refused_names_and_those_of_services_stay_on_the_host() {
     });
     only_if(&[Action::ForwardToHost], |facts| {
         !facts.is_isolated && facts.own == Own::Unknown
+    });
+}
+
+#[test]
+fn only_outside_names_that_no_policy_has_are_repeated() {
+    only_if(&[Action::SendCached], |facts| {
+        facts.is_cached
+            && facts.verdict == Verdict::Unrestricted
+            && facts.service == Service::None
+            && !facts.is_learning
     });
 }
 

@@ -132,7 +132,7 @@ impl ServiceName<'_> {
             || owners.peek().is_some() && owners.all(has_lost_name)
     }
 
-    fn is_for_ipv4(&self) -> bool {
+    pub(super) fn is_for_ipv4(&self) -> bool {
         self.question.query.query_type() == RecordType::A
     }
 

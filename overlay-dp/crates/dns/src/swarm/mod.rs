@@ -10,7 +10,6 @@ use std::net::IpAddr;
 
 use hickory_proto::rr::RecordType;
 use overlay_core::backends::Health;
-use overlay_core::cluster_state::MAX_ALIASES;
 use overlay_core::model::{Endpoint, HostId, SwarmService, Vni, is_same_name};
 
 use crate::names::Zone;
@@ -18,6 +17,8 @@ use crate::{Names, Question, find};
 
 /// The mark of the agent's own queries to Docker's resolver. Setting a mark needs a capability.
 pub const AGENT_MARK: u32 = 0x2000_0000;
+/// The TTL of all records of Docker's resolver, in seconds.
+pub(crate) const DOCKERS_TTL: u32 = 600;
 /// A TSIG record (RFC 8945) without a name or data.
 const SIGNATURE: [u8; 11] = [0, 0, 250, 0, 255, 0, 0, 0, 0, 0, 0];
 /// The offset of the low byte of ARCOUNT in a message.
@@ -55,6 +56,8 @@ struct Reading<'a> {
     owned: BTreeSet<IpAddr>,
     /// The VIPs that Swarm has taken from these tasks.
     replaced: BTreeSet<IpAddr>,
+    /// Whether all these tasks are ready, have an agent, and share their VIP with no other task. Docker then has `ready` too.
+    is_settled: bool,
 }
 
 /// Keeps Docker's resolver from passing a query on to the host's. It ignores a signature for the names
@@ -153,6 +156,11 @@ impl<'a> ServiceName<'a> {
         })
     }
 
+    /// The version of the names that this was read from.
+    pub(crate) fn serial(&self) -> u32 {
+        self.names.serial()
+    }
+
     /// Whether a task has the name.
     pub fn exists(&self) -> bool {
         self.readings
@@ -176,25 +184,27 @@ impl<'a> ServiceName<'a> {
     /// The response if nothing else on the client's networks of Swarm could have the name. `seed` is random, and
     /// orders the addresses.
     pub fn respond_alone(&self, seed: u64) -> Option<Vec<u8>> {
-        let is_known = |reading: &Reading<'_>| {
-            let mut containers = reading.zone.endpoints().filter(|endpoint| !endpoint.router);
-            // Only tasks announce all their names.
-            containers.all(|container| {
-                container.task_spec.as_ref().is_some_and(|spec| {
-                    let mut own = spec.hostname.iter().chain([&container.name]);
-                    spec.aliases.len() < MAX_ALIASES
-                        && (!own.any(|own| is_same_name(own, &reading.name))
-                            || has_name(container, &reading.name))
-                })
-            })
+        Some(self.encode(&self.unique_reading()?.ready, seed))
+    }
+
+    /// The addresses that Docker would respond with, if the client has no other networks and the tasks prove them.
+    pub(crate) fn proven_addresses(&self) -> Option<impl Iterator<Item = IpAddr>> {
+        let reading = self.unique_reading().filter(|reading| reading.is_settled)?;
+        Some(reading.ready.iter().copied().filter(|_| self.is_for_ipv4()))
+    }
+
+    /// The reading with ready tasks, if no other network or container could have the name.
+    fn unique_reading(&self) -> Option<&Reading<'_>> {
+        let is_known = |Reading { zone, name, .. }: &Reading<'_>| {
+            zone.containers_named(name)
+                .is_some_and(|mut named| named.all(|container| has_name(container, name)))
         };
         let mut found = self
             .readings
             .iter()
             .filter(|reading| !reading.owned.is_empty());
         let only = found.next().filter(|_| found.next().is_none())?;
-        (!only.ready.is_empty() && self.readings.iter().all(is_known))
-            .then(|| self.encode(&only.ready, seed))
+        (!only.ready.is_empty() && self.readings.iter().all(is_known)).then_some(only)
     }
 
     /// Whether an address leads to a task that has the name, and that Swarm has not withdrawn.
@@ -239,6 +249,7 @@ impl<'a> Reading<'a> {
             .map(str::to_ascii_lowercase);
         let (mut ready, mut owned, mut replaced) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut is_settled = true;
         for service in BTreeSet::from_iter(services) {
             let (named, others): (Vec<_>, Vec<_>) =
                 tasks_in_service(zone, &service).partition(|(_, task)| {
@@ -253,7 +264,9 @@ impl<'a> Reading<'a> {
                 owned.extend(own.into_iter().chain(vip));
                 let first_vip = task.task_spec.as_ref().and_then(|spec| spec.first_vip);
                 replaced.extend(first_vip.filter(|first| vip.is_some_and(|vip| vip != *first)));
-                if !task.unready && !names.swarm.down_hosts.contains(&host) {
+                let is_ready = !task.unready && !names.swarm.down_hosts.contains(&host);
+                is_settled &= is_ready && !vip.is_some_and(|vip| mixed.contains(&vip));
+                if is_ready {
                     ready.extend(vip.filter(|vip| !mixed.contains(vip)).or(own));
                 }
             }
@@ -266,6 +279,7 @@ impl<'a> Reading<'a> {
             ready,
             owned,
             replaced,
+            is_settled,
         }
     }
 }

@@ -2,10 +2,11 @@
 //! number 203 stands for 10.0.2.3.
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use hickory_proto::rr::Record;
 use overlay_core::model::{SWARM_LABEL, SwarmService, TaskSpec};
-use overlay_dns::{Question, ServiceName, addresses_in};
+use overlay_dns::{ConfirmedAnswers, Question, ServiceName, addresses_in};
 
 use super::*;
 
@@ -219,7 +220,43 @@ fn we_answer_alone_only_if_nobody_else_could_have_the_name() {
             respond(&names, "db", |service, _| service.respond_alone(0)),
             expected
         );
+        assert_eq!(proven(&names, "db"), expected);
     }
+}
+
+fn proven(names: &Names, name: &str) -> Vec<u32> {
+    respond(names, name, |service, _| {
+        ConfirmedAnswers::default().prove(service, Instant::now(), 0)
+    })
+}
+
+#[test]
+fn docker_is_asked_while_it_may_know_other_tasks() {
+    let mut names = swarm(&[task("web", 111, 110, &["api"])]);
+    names.endpoint_up(B, &task("web", 112, 110, &["api"]));
+    let plain = endpoint(2, "plain", &["10.0.2.9"]);
+    names.endpoint_up(B, &plain);
+    assert_eq!(
+        proven(&names, "tasks.web"),
+        [0; 0],
+        "beside a plain container"
+    );
+    names.endpoint_down(B, &plain);
+    assert_eq!(proven(&names, "tasks.web"), [111, 112]);
+    names.set_host_down(B, true);
+    assert_eq!(
+        proven(&names, "tasks.web"),
+        [0; 0],
+        "with a task whose agent is down"
+    );
+    names.set_host_down(B, false);
+    assert_eq!(proven(&names, "api"), [110]);
+    names.endpoint_up(B, &task("web", 112, 110, &[]));
+    assert_eq!(
+        proven(&names, "api"),
+        [0; 0],
+        "with a VIP that leads to a task without the alias"
+    );
 }
 
 #[test]

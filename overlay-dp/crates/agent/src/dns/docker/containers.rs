@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::Result;
 use overlay_bpf::{ResolverDeadline, ResolverHook, ResolverProgram};
 use overlay_core::model::Vni;
-use overlay_dns::{ConfirmedAnswers, Transport};
+use overlay_dns::{ConfirmedAnswers, OutsideAnswers, Transport};
 use overlay_host::Netns;
 use overlay_host::inherited::netns_cookie;
 use tokio::net::{TcpListener, UdpSocket};
@@ -36,7 +36,7 @@ pub struct Containers {
     runtime: Handle,
     /// The directory of the pins.
     pub pin_dir: PathBuf,
-    heartbeat: Option<Heartbeat>,
+    heartbeat: Heartbeat,
     inherited: InheritedSockets,
     /// The namespaces in which an earlier agent has left a program that no container has claimed yet.
     unclaimed: BTreeSet<u64>,
@@ -54,6 +54,8 @@ struct Container {
     sockets: (Arc<UdpSocket>, Arc<TcpListener>),
     /// They read the sockets.
     tasks: JoinSet<()>,
+    /// See [`ResolverHook::set_sockets`].
+    is_impatient: bool,
 }
 
 /// Stands between a container and Docker's resolver.
@@ -61,6 +63,7 @@ struct Proxy {
     resolver: Arc<Resolver>,
     client: Arc<Client>,
     sandbox: Arc<Sandbox>,
+    heartbeat: Heartbeat,
 }
 
 impl Containers {
@@ -71,7 +74,7 @@ impl Containers {
             unclaimed: ResolverHook::cookies(&pin_dir).into_iter().collect(),
             pin_dir,
             inherited,
-            heartbeat: None,
+            heartbeat: Heartbeat::default(),
             containers: Vec::new(),
             expected: BTreeSet::new(),
         }
@@ -95,6 +98,7 @@ impl Containers {
             if !container.ports.contains(&(port, vni)) {
                 container.ports.push((port, vni));
                 container.proxy.set_scope(&container.ports);
+                container.choose_patience();
             }
             return Ok(true);
         }
@@ -113,22 +117,24 @@ impl Containers {
             program.attach(&descriptor, &hook)?;
         }
         self.unclaimed.remove(&cookie);
-        if self.heartbeat.is_none()
+        if !self.heartbeat.is_running()
             && let Some(deadline) = ResolverDeadline::open(&self.pin_dir)?
         {
-            self.heartbeat = Some(Heartbeat::start(deadline, &self.runtime)?);
+            self.heartbeat.start(deadline, &self.runtime)?;
         }
         let (udp, tcp) = (self.inherited.claim(cookie)).unwrap_or((questions, connections));
         sockets::report_drops(&udp)?;
         sockets::set_transparent(&udp)?;
         sockets::set_transparent(&tcp)?;
-        hook.set_sockets(&udp, &tcp)?;
         let proxy = Arc::new(Proxy {
             resolver: Arc::clone(resolver),
             client: resolver.new_client(),
             sandbox: Arc::new(Sandbox::new(descriptor)),
+            heartbeat: self.heartbeat.clone(),
         });
         proxy.set_scope(&[(port, vni)]);
+        let is_impatient = resolver.can_docker_stand_in(&proxy.client);
+        hook.set_sockets(&udp, &tcp, is_impatient)?;
         let (_entered, mut tasks) = (self.runtime.enter(), JoinSet::new());
         let udp = Arc::new(UdpSocket::from_std(udp)?);
         let tcp = Arc::new(TcpListener::from_std(tcp)?);
@@ -141,6 +147,7 @@ impl Containers {
             hook,
             sockets: (udp, tcp),
             tasks,
+            is_impatient,
         });
         Ok(true)
     }
@@ -149,6 +156,22 @@ impl Containers {
     pub fn serves(&self, port: u32) -> bool {
         let mut ports = self.containers.iter().flat_map(|it| &it.ports);
         ports.any(|(ifindex, _)| *ifindex == port)
+    }
+
+    /// Follows a change of the networks or policies of a port's container.
+    pub fn on_change(&mut self, port: u32) {
+        let has_port = |container: &&mut Container| {
+            container.ports.iter().any(|(ifindex, _)| *ifindex == port)
+        };
+        // After `hand_over`, the sockets must stay as they are.
+        if let Some(container) = self
+            .containers
+            .iter_mut()
+            .find(has_port)
+            .filter(|_| self.heartbeat.is_running())
+        {
+            container.choose_patience();
+        }
     }
 
     /// Removes a port. Without any ports, a container is no longer served.
@@ -184,7 +207,7 @@ impl Containers {
     /// Leaves the sockets and all new queries to the next agent, if a service manager can keep them. Otherwise
     /// Docker's resolver gets new queries from now on, because those in a socket are lost when it is closed.
     pub fn hand_over(&mut self) {
-        self.heartbeat = None;
+        self.heartbeat.stop();
         for Container {
             sockets: (udp, tcp),
             tasks,
@@ -202,6 +225,30 @@ impl Containers {
     }
 }
 
+impl Drop for Containers {
+    fn drop(&mut self) {
+        self.heartbeat.stop();
+    }
+}
+
+impl Container {
+    /// Lets Docker's resolver take over early if its responses are as good as the agent's.
+    fn choose_patience(&mut self) {
+        let is_impatient = self.proxy.resolver.can_docker_stand_in(&self.proxy.client);
+        if is_impatient != self.is_impatient {
+            match self
+                .hook
+                .set_sockets(&self.sockets.0, &self.sockets.1, is_impatient)
+            {
+                Ok(()) => self.is_impatient = is_impatient,
+                Err(error) => tracing::error!(
+                    "can't change the sockets for a container's DNS queries: {error:#}"
+                ),
+            }
+        }
+    }
+}
+
 fn detach(hook: &ResolverHook) {
     if let Err(error) = hook.detach() {
         tracing::error!("{error:#}");
@@ -211,6 +258,7 @@ fn detach(hook: &ResolverHook) {
 impl Proxy {
     fn set_scope(&self, ports: &[(u32, Vni)]) {
         *self.client.confirmed.lock() = ConfirmedAnswers::default();
+        *self.client.cached.lock() = OutsideAnswers::default();
         let mut scope = self.client.scope.write();
         scope.networks = ports.iter().map(|(_, vni)| *vni).collect();
         scope.ports = ports.iter().map(|(ifindex, _)| *ifindex).collect();
@@ -232,7 +280,9 @@ impl Proxy {
                 self.resolver
                     .count_throttled(total.wrapping_sub(std::mem::replace(&mut drops, total)));
             }
-            self.client.charge(1, Instant::now());
+            let now = Instant::now();
+            self.heartbeat.beat(now);
+            self.client.charge(1, now);
             let query = Query {
                 client: Arc::clone(&self.client),
                 message: buffer[..asked.len].to_vec(),

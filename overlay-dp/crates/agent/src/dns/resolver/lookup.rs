@@ -74,6 +74,7 @@ impl Lookup {
         if self.waits() {
             count(&self.resolver.counters.forwarded);
         }
+        let sent = Instant::now();
         let response = loop {
             let response = match (decide(&self.facts), &self.question) {
                 (Action::AskDocker | Action::AwaitDocker, _) => {
@@ -96,6 +97,13 @@ impl Lookup {
             }
             self.facts.service = Service::Unproven;
         };
+        if let Some(response) = response.as_ref().filter(|_| self.may_be_cached()) {
+            self.query
+                .client
+                .cached
+                .lock()
+                .record(&self.query.message, response, sent);
+        }
         let is_absent = confirms_absence(response.as_deref(), self.facts.own == Own::Private);
         let own = self.own.filter(|_| is_absent);
         own.or(response).or_else(|| Some(self.question?.failure()))
@@ -112,7 +120,7 @@ impl Lookup {
         }
         match (action, self.query.transport) {
             (Action::SendOwn, _) => self.own.or_else(|| Some(self.question?.no_such_name())),
-            (Action::SendService | Action::SendDockers, _) => self.response,
+            (Action::SendService | Action::SendDockers | Action::SendCached, _) => self.response,
             // A UDP client repeats its query, and by then a slot may be free.
             (Action::Fail, _) | (Action::Shed, Transport::Tcp) => Some(self.question?.failure()),
             _ => None,
@@ -217,22 +225,58 @@ impl Lookup {
     }
 
     fn read_docker_facts(&mut self) {
-        let (client, name) = (
-            &self.query.client,
-            self.question
-                .as_deref()
-                .map(Question::name)
-                .unwrap_or_default(),
-        );
+        let (client, now) = (&self.query.client, Instant::now());
+        let can_prove = !self.facts.is_learning && self.is_only_in_swarm();
+        let proven = self.with_service(|service| {
+            let prove = || client.confirmed.lock().prove(service, now, rand::random());
+            service.exists().then(|| can_prove.then(prove).flatten())
+        });
+        match proven {
+            Some(Some(response)) => {
+                (self.facts.service, self.response) = (Service::Confirmed, Some(response));
+                return;
+            }
+            Some(None) => self.facts.service = Service::Unproven,
+            None => {}
+        }
+        let name = self
+            .question
+            .as_deref()
+            .map(Question::name)
+            .unwrap_or_default();
         self.facts.verdict = self
             .resolver
             .watch
             .verdict(&client.scope.read().ports, &name);
-        if self.with_service(|service| Some(service.exists())) == Some(true) {
-            self.facts.service = Service::Unproven;
-        } else if self.is_in_policy() && client.is_outside_name(&name, Instant::now()) {
+        if self.is_in_policy() && client.is_outside_name(&name, now) {
             self.facts.docker = Docker::Lacks;
         }
+        if self.may_be_cached() {
+            self.response = client
+                .cached
+                .lock()
+                .respond(&self.query.message, now, rand::random());
+            self.facts.is_cached = self.response.is_some();
+        }
+    }
+
+    /// Whether this is a Docker container's UDP query for a name that neither a service nor a policy has.
+    fn may_be_cached(&self) -> bool {
+        let Facts {
+            is_docker,
+            service,
+            verdict,
+            ..
+        } = self.facts;
+        is_docker
+            && service == Service::None
+            && verdict == Verdict::Unrestricted
+            && self.query.transport != Transport::Tcp
+    }
+
+    fn is_only_in_swarm(&self) -> bool {
+        self.resolver
+            .is_only_in_swarm(&self.query.client.scope.read())
     }
 
     /// Whether the name is expected to be an outside one.
@@ -299,12 +343,7 @@ impl Lookup {
 
     /// Looks for a response that doesn't need Docker.
     fn find_stand_in(&mut self) {
-        let (client, watch) = (&self.query.client, &self.resolver.watch);
-        let is_only_in_swarm = {
-            let (scope, names) = (client.scope.read(), self.resolver.names.read());
-            scope.networks.iter().all(|vni| names.is_swarm(*vni))
-                && !watch.has_foreign_networks(&scope.ports)
-        };
+        let (client, is_only_in_swarm) = (&self.query.client, self.is_only_in_swarm());
         let found = self.with_service(|service| {
             match client
                 .confirmed

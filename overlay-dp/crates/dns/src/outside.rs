@@ -1,0 +1,181 @@
+//! Repeats the responses that a container has got for outside names. No I/O.
+//!
+//! They come through Docker's resolver, which also has names of its own. Those may change at any time, so a response
+//! is not repeated if it could be about one.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{RData, Record};
+
+use crate::answer::Random;
+use crate::question::LIMIT;
+use crate::swarm::DOCKERS_TTL;
+
+/// The maximum age of a response, whatever its TTL is.
+const MAX_AGE: Duration = Duration::from_secs(30);
+/// The number of responses after which a client's table starts over.
+const CAPACITY: usize = 256;
+/// The length of a message's id, in bytes.
+const ID_LEN: usize = 2;
+
+/// One client's responses, with the times of their queries. The key is the whole query except for its id, so
+/// a response has the right flags, options and size.
+#[derive(Debug, Default)]
+pub struct OutsideAnswers(HashMap<Vec<u8>, (Vec<u8>, Instant)>);
+
+impl OutsideAnswers {
+    /// Keeps the response to a UDP query that was sent at `sent`. It is only parsed when the query is repeated.
+    pub fn record(&mut self, query: &[u8], response: &[u8], sent: Instant) {
+        let is_small = query.len() + response.len() <= LIMIT.into();
+        if let Some(key) = query.get(ID_LEN..).filter(|_| is_small) {
+            if self.0.len() >= CAPACITY {
+                self.0.clear();
+            }
+            self.0.insert(key.to_vec(), (response.to_vec(), sent));
+        }
+    }
+
+    /// Repeats the response to an earlier query, with what is left of its TTLs. `seed` is random, and orders the addresses.
+    pub fn respond(&self, query: &[u8], now: Instant, seed: u64) -> Option<Vec<u8>> {
+        let (id, key) = query.split_first_chunk::<ID_LEN>()?;
+        let (original, sent) = self.0.get(key).filter(|(_, sent)| now - *sent < MAX_AGE)?;
+        let mut message = Message::from_vec(original).ok().filter(is_from_outside)?;
+        // Rounded up, so that no client keeps a record for longer than its owner has allowed.
+        let age = (now - *sent).as_secs() as u32 + 1;
+        let sections = [
+            &mut message.answers,
+            &mut message.authorities,
+            &mut message.additionals,
+        ];
+        for record in sections.into_iter().flatten() {
+            record.ttl = lifetime(record).checked_sub(age)?;
+        }
+        message.metadata.id = u16::from_be_bytes(*id);
+        // Many clients take the first address, and rely on their resolver to rotate them.
+        for addresses in message
+            .answers
+            .chunk_by_mut(|one, next| one.record_type().is_ip_addr() && one.name == next.name)
+        {
+            Random(seed).shuffle(addresses);
+        }
+        let fits = |response: &Vec<u8>| response.len() <= original.len().max(512);
+        message.to_vec().ok().filter(fits)
+    }
+}
+
+/// Whether a response says that an outside name exists. A container may get a missing name next, or one with a
+/// single label, such as the top-level domain `app`.
+fn is_from_outside(message: &Message) -> bool {
+    let is_soa = |record: &Record| matches!(record.data, RData::SOA(_));
+    message.metadata.response_code == ResponseCode::NoError
+        && !message.metadata.truncation
+        && message
+            .queries
+            .iter()
+            .all(|query| query.name().iter().count() > 1)
+        && message
+            .answers
+            .iter()
+            .all(|record| record.ttl != DOCKERS_TTL)
+        && (!message.answers.is_empty() || message.authorities.iter().any(is_soa))
+}
+
+/// How long a record counts, in seconds (RFC 2308 section 5, RFC 2181 section 8).
+fn lifetime(record: &Record) -> u32 {
+    match &record.data {
+        _ if i32::try_from(record.ttl).is_err() => 0,
+        RData::SOA(soa) => record.ttl.min(soa.minimum),
+        _ => record.ttl,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::net::IpAddr;
+
+    use hickory_proto::op::Query;
+    use hickory_proto::rr::rdata::SOA;
+    use hickory_proto::rr::{Name, RecordType};
+
+    use super::*;
+
+    /// A response with an address for each of the TTLs. Without any, it has an SOA record for 5 s.
+    fn response(name: &str, ttls: &[u32]) -> Message {
+        let (name, mut message) = (Name::from_ascii(name).unwrap(), Message::query());
+        message.add_query(Query::query(name.clone(), RecordType::A));
+        for (host, ttl) in (1..).zip(ttls) {
+            message.add_answer(Record::from_rdata(
+                name.clone(),
+                *ttl,
+                IpAddr::from([192, 0, 2, host]).into(),
+            ));
+        }
+        if ttls.is_empty() {
+            let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, 5);
+            message.add_authority(Record::from_rdata(name, 900, RData::SOA(soa)));
+        }
+        message
+    }
+
+    fn repeated(response: &Message, millis: u64, seed: u64) -> Option<Message> {
+        let (mut answers, sent) = (OutsideAnswers::default(), Instant::now());
+        answers.record(b"\0\x01query", &response.to_vec().unwrap(), sent);
+        let now = sent + Duration::from_millis(millis);
+        assert_eq!(answers.respond(b"\0\x01other", now, seed), None);
+        let message = Message::from_vec(&answers.respond(b"\0\x07query", now, seed)?).unwrap();
+        assert_eq!(message.metadata.id, 7);
+        Some(message)
+    }
+
+    #[test]
+    fn a_response_lasts_for_its_shortest_ttl_and_at_most_30_seconds() {
+        let ttl = |ttls, millis| {
+            let message = repeated(&response("a.test.", ttls), millis, 0)?;
+            message.all_sections().map(|record| record.ttl).min()
+        };
+        assert_eq!(
+            [0, 9_999, 10_000].map(|millis| ttl(&[60, 10], millis)),
+            [Some(9), Some(0), None]
+        );
+        assert_eq!(
+            [29_999, 30_000].map(|millis| ttl(&[60], millis)),
+            [Some(30), None]
+        );
+        assert_eq!(
+            [4_999, 5_000].map(|millis| ttl(&[], millis)),
+            [Some(0), None]
+        );
+        assert_eq!([ttl(&[0], 0), ttl(&[u32::MAX], 0)], [None; 2]);
+    }
+
+    #[test]
+    fn what_may_be_about_a_container_or_is_incomplete_is_not_repeated() {
+        let changes: [fn(&mut Message); 4] = [
+            |message| message.metadata.response_code = ResponseCode::NXDomain,
+            |message| message.metadata.response_code = ResponseCode::ServFail,
+            |message| message.metadata.truncation = true,
+            |message| message.authorities.clear(),
+        ];
+        for change in changes {
+            let mut message = response("a.test.", &[]);
+            change(&mut message);
+            assert_eq!(repeated(&message, 0, 0), None);
+        }
+        assert_eq!(repeated(&response("app.", &[]), 0, 0), None);
+        assert_eq!(repeated(&response("db.back.", &[DOCKERS_TTL]), 0, 0), None);
+    }
+
+    #[test]
+    fn each_address_comes_first_in_turn() {
+        let message = response("a.test.", &[60; 3]);
+        let first = |seed| {
+            repeated(&message, 0, seed).unwrap().answers[0]
+                .data
+                .ip_addr()
+        };
+        assert_eq!(BTreeSet::from_iter((0..30).map(first)).len(), 3);
+    }
+}
