@@ -23,14 +23,14 @@ pub struct Args {
     /// What the cables do with super-packets [default: gso and mtu; with --long also mtu+gro and tun]
     #[arg(long = "wire", value_delimiter = ',')]
     wires: Vec<Wire>,
-    /// Who takes part [default: bare, kernel, xdp, redirect, xdp-uplink, redirect-uplink, auto, encrypted, policies, vip, aliased]
+    /// Who takes part [default: bare, kernel, xdp, redirect, xdp-uplink, redirect-uplink, auto, encrypted, policies, vip, aliased, vip-older]
     #[arg(long = "peer", value_delimiter = ',')]
     peers: Vec<Peer>,
     /// Docker's own overlay, too: two daemons in a swarm. Needs Docker to be installed, running or
     /// not
     #[arg(long)]
     docker: bool,
-    /// Separate swarms in place of the default peers: swarm, mesh and mesh-twin. Needs 'cargo xtask build-engines'
+    /// Separate swarms in place of the default peers: swarm, swarm-older, mesh and mesh-twin. Needs 'cargo xtask build-engines'
     #[arg(long)]
     swarm: bool,
     /// Puts the swarms' nodes on one bridge, instead of two subnets behind a router

@@ -68,9 +68,18 @@ impl Bed {
         let mut ends = [1, 2].map(|number| lab.c(number).clone());
         let (mut overlay, mut docker, mut wireguard, mut through_nat) = (None, None, None, None);
         let mut redirects = None;
+        let option = if peer.is_older() {
+            "--keep-tunnel-gso"
+        } else {
+            ""
+        };
         let [from, to] = match peer {
-            Peer::Swarm | Peer::Mesh | Peer::MeshTwin | Peer::SwarmPrevious => {
-                let swarm = swarm.insert(Swarm::start(&lab, peer.datapath().map(|_| &*binary))?);
+            Peer::Swarm | Peer::SwarmOlder | Peer::Mesh | Peer::MeshTwin | Peer::SwarmPrevious => {
+                let swarm = swarm.insert(Swarm::start(
+                    &lab,
+                    peer.datapath().map(|_| &*binary),
+                    option,
+                )?);
                 ends = swarm.ends.clone();
                 swarm.ips
             }
@@ -100,9 +109,10 @@ impl Bed {
             | Peer::Policies
             | Peer::Vip
             | Peer::Aliased
+            | Peer::VipOlder
             | Peer::Previous => {
                 let datapath = peer.datapath().context("no overlay-dp")?;
-                let args = format!("--datapath {datapath}");
+                let args = format!("--datapath {datapath} {option}");
                 let network = match peer {
                     Peer::Encrypted | Peer::Previous => "--encrypted",
                     _ => "",
@@ -122,7 +132,9 @@ impl Bed {
                     add_policies(&lab)?;
                 }
                 match peer {
-                    Peer::Vip | Peer::Aliased => [overlay.c(1).ip, make_task(&lab, overlay.c(2))?],
+                    Peer::Vip | Peer::VipOlder | Peer::Aliased => {
+                        [overlay.c(1).ip, make_task(&lab, overlay.c(2))?]
+                    }
                     _ => [overlay.c(1).ip, overlay.c(2).ip],
                 }
             }

@@ -22,12 +22,16 @@ pub struct Limit {
 /// The ratios that a run demands. Each lies outside the noise around the usual result, so only a regression
 /// fails. Ratios to bare routing differ least between machines.
 pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
-    use Peer::{Aliased, Auto, Bare, Docker, Kernel, Mesh, Policies, Swarm, Vip, Xdp};
+    use Peer::{
+        Aliased, Auto, Bare, Docker, Kernel, Mesh, Policies, Swarm, SwarmOlder, Vip, VipOlder, Xdp,
+    };
     let published = |ratio, in_swarm| {
         vec![
             (Vip, Kernel, ratio),
             (Aliased, Kernel, ratio),
+            (VipOlder, Kernel, ratio),
             (Swarm, Mesh, in_swarm),
+            (SwarmOlder, Mesh, in_swarm),
         ]
     };
     let all = match (metric, wire) {
@@ -57,10 +61,10 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
         }
         (Metric::Published(..), _) => published(0.80, 1.00),
         (Metric::Bystander(..), _) => vec![(Swarm, Mesh, 0.85)],
-        (Metric::LookupRate(Name::Outside), _) => vec![(Swarm, Mesh, 0.60)],
-        (Metric::LookupLatency(Name::Outside), _) => vec![(Swarm, Mesh, 1.60)],
-        (Metric::LookupRate(Name::First), _) => vec![(Swarm, Mesh, 0.35)],
-        (Metric::LookupLatency(Name::First), _) => vec![(Swarm, Mesh, 2.50)],
+        (Metric::LookupRate(Name::FirstOutside), _) => vec![(Swarm, Mesh, 0.60)],
+        (Metric::LookupLatency(Name::FirstOutside), _) => vec![(Swarm, Mesh, 1.60)],
+        (Metric::LookupRate(Name::First), _) => vec![(Swarm, Mesh, 1.10)],
+        (Metric::LookupLatency(Name::First), _) => vec![(Swarm, Mesh, 1.00)],
         (Metric::LookupRate(_), _) => vec![(Swarm, Mesh, 1.50)],
         (Metric::LookupLatency(_), _) => vec![(Swarm, Mesh, 1.00)],
         (Metric::ByName, _) => vec![(Swarm, Mesh, 1.20)],
@@ -110,9 +114,9 @@ pub fn swarm_goal(metric: Metric) -> Option<f64> {
         Metric::Published(Task::Local, _) => 1.2,
         Metric::Published(Task::Remote, _) => 1.35,
         Metric::Bystander(..) => 0.97,
-        Metric::LookupRate(Name::Outside) => 0.8,
-        Metric::LookupLatency(Name::Outside) => 1.3,
-        Metric::LookupRate(Name::First) | Metric::LookupLatency(Name::First) => return None,
+        Metric::LookupRate(Name::FirstOutside) => 0.8,
+        Metric::LookupLatency(Name::FirstOutside) => 1.3,
+        Metric::LookupRate(Name::Outside) => 2.0,
         Metric::LookupRate(_) => 1.5,
         Metric::LookupLatency(_) => 1.0,
         _ => return None,

@@ -39,6 +39,8 @@ pub enum Name {
     Tasks,
     /// A name of the nodes' resolver.
     Outside,
+    /// More such names than the agent remembers for a client.
+    FirstOutside,
     /// More of the services' names than the agent remembers for a client, so that each lookup is a first one.
     First,
     /// A service, while Swarm replaces the tasks of another one.
@@ -73,6 +75,9 @@ impl Lookups<'_> {
             Name::Service | Name::BesideUpdate => vec![SERVICE.to_owned()],
             Name::Tasks => vec![format!("tasks.{SERVICE}")],
             Name::Outside => vec!["www.example.test".to_owned()],
+            Name::FirstOutside => {
+                Vec::from_iter((0..1000).map(|number| format!("n{number}.example.test")))
+            }
             Name::First => Swarm::many_names(),
         };
         let stub = bed.c1().within(|| Stub::open(&names))?;

@@ -37,6 +37,9 @@ impl Case {
         Case::Stream,
     ];
 
+    /// The case of [`Case::on_one_wire`] that depends most on the wire, and so is measured on the others too.
+    pub const FORWARDED_GSO: Case = Case::Published(Task::Remote, Requests::Large);
+
     /// Cases that take long, and are only measured on the first wire.
     pub fn on_one_wire() -> Vec<Case> {
         let mut all = vec![Case::Loaded];
@@ -55,6 +58,7 @@ impl Case {
                 Name::First,
                 Name::BesideUpdate,
                 Name::Outside,
+                Name::FirstOutside,
             ]
             .map(Case::Lookups),
         );
@@ -76,6 +80,7 @@ impl Case {
     /// Whether this can be measured with a peer.
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
+            _ if peer.is_older() => matches!(self, Case::Published(Task::Remote, _)),
             Case::Bystander(..) | Case::Lookups(_) | Case::ByName => peer.has_tasks(),
             _ if peer.has_tasks() => self.is_http(),
             _ if peer != Peer::Xdp && peer.xdp_port_hook().is_some() => {
@@ -240,6 +245,8 @@ impl fmt::Display for Metric {
             Metric::LookupLatency(Name::Service) => "lookup of a service, latency",
             Metric::LookupLatency(Name::Tasks) => "lookup of tasks, latency",
             Metric::LookupLatency(Name::Outside) => "lookup of an outside name, latency",
+            Metric::LookupRate(Name::FirstOutside) => "first lookup of an outside name, rate",
+            Metric::LookupLatency(Name::FirstOutside) => "first lookup of an outside name, latency",
             Metric::LookupRate(Name::First) => "first lookup, rate",
             Metric::LookupLatency(Name::First) => "first lookup, latency",
             Metric::LookupRate(Name::BesideUpdate) => "lookup beside an update, rate",

@@ -33,6 +33,8 @@ pub enum Peer {
     Vip,
     /// The same on a network that the hosts reach under aliases, as they do those of Swarm.
     Aliased,
+    /// `Vip` on the path for kernels before 7.3.
+    VipOlder,
     /// `Encrypted` with the binary in `OVERLAY_DP_PREVIOUS_BIN`.
     Previous,
     Wireguard,
@@ -44,6 +46,8 @@ pub enum Peer {
     NebulaRelayed,
     /// Swarm's services on our network.
     Swarm,
+    /// `Swarm` on the path for kernels before 7.3.
+    SwarmOlder,
     /// A swarm with only Docker.
     Mesh,
     /// Another such swarm, which shows the noise.
@@ -53,7 +57,7 @@ pub enum Peer {
 }
 
 impl Peer {
-    pub const ALL: [Peer; 24] = [
+    pub const ALL: [Peer; 26] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Docker,
@@ -68,6 +72,7 @@ impl Peer {
         Peer::Policies,
         Peer::Vip,
         Peer::Aliased,
+        Peer::VipOlder,
         Peer::Previous,
         Peer::Wireguard,
         Peer::Nat,
@@ -75,12 +80,13 @@ impl Peer {
         Peer::Nebula,
         Peer::NebulaRelayed,
         Peer::Swarm,
+        Peer::SwarmOlder,
         Peer::Mesh,
         Peer::MeshTwin,
         Peer::SwarmPrevious,
     ];
     /// Names on the command line.
-    const NAMES: [&'static str; 24] = [
+    const NAMES: [&'static str; 26] = [
         "bare",
         "kernel",
         "docker",
@@ -95,6 +101,7 @@ impl Peer {
         "policies",
         "vip",
         "aliased",
+        "vip-older",
         "previous",
         "wireguard-go",
         "nat",
@@ -102,12 +109,13 @@ impl Peer {
         "nebula",
         "nebula-relayed",
         "swarm",
+        "swarm-older",
         "mesh",
         "mesh-twin",
         "swarm-previous",
     ];
     /// The default peers: those that need no other software.
-    pub const UNASKED: [Peer; 11] = [
+    pub const UNASKED: [Peer; 12] = [
         Peer::Bare,
         Peer::Kernel,
         Peer::Xdp,
@@ -119,9 +127,10 @@ impl Peer {
         Peer::Policies,
         Peer::Vip,
         Peer::Aliased,
+        Peer::VipOlder,
     ];
     /// The peers of `--swarm`.
-    pub const SWARMS: [Peer; 3] = [Peer::Swarm, Peer::Mesh, Peer::MeshTwin];
+    pub const SWARMS: [Peer; 4] = [Peer::Swarm, Peer::SwarmOlder, Peer::Mesh, Peer::MeshTwin];
 
     /// Its name on the command line.
     pub fn name(self) -> &'static str {
@@ -143,6 +152,11 @@ impl Peer {
             self,
             Peer::Previous | Peer::SwarmPrevious | Peer::XdpPrevious
         )
+    }
+
+    /// Whether its agents treat GSO packets as kernels before 7.3 require.
+    pub fn is_older(self) -> bool {
+        matches!(self, Peer::VipOlder | Peer::SwarmOlder)
     }
 
     /// Whether its containers are Swarm's tasks.
@@ -172,6 +186,8 @@ impl Peer {
             | Peer::Policies
             | Peer::Vip
             | Peer::Aliased
+            | Peer::VipOlder
+            | Peer::SwarmOlder
             | Peer::Previous
             | Peer::Swarm
             | Peer::SwarmPrevious => Some("auto"),
@@ -196,6 +212,8 @@ impl fmt::Display for Peer {
             Peer::Policies => "overlay-dp policies",
             Peer::Vip => "overlay-dp VIP",
             Peer::Aliased => "overlay-dp aliased",
+            Peer::VipOlder => "VIP, older kernel",
+            Peer::SwarmOlder => "swarm, older kernel",
             Peer::Previous => "previous encrypted",
             Peer::Wireguard => "wireguard-go",
             Peer::Nat => "overlay-dp NAT",

@@ -35,6 +35,8 @@ fn color(peer: Peer) -> RGBColor {
         Peer::Policies => RGBColor(150, 150, 40),
         Peer::Vip => RGBColor(40, 170, 170),
         Peer::Aliased => RGBColor(20, 110, 120),
+        Peer::VipOlder => RGBColor(120, 210, 210),
+        Peer::SwarmOlder => RGBColor(50, 120, 20),
         Peer::Previous => RGBColor(220, 150, 160),
         Peer::Wireguard => RGBColor(120, 60, 60),
         Peer::Nat => RGBColor(30, 90, 60),

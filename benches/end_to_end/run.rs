@@ -59,8 +59,11 @@ pub fn all(beds: &[Bed], args: &Args) -> Result<Vec<Line>> {
     for &wire in args.wires() {
         measure_all(&Case::ON_ANY_WIRE, Some(wire), beds, args, &mut lines)?;
     }
-    if let Some(&wire) = args.wires().first() {
-        measure_all(&Case::on_one_wire(), Some(wire), beds, args, &mut lines)?;
+    if let Some((&first, others)) = args.wires().split_first() {
+        measure_all(&Case::on_one_wire(), Some(first), beds, args, &mut lines)?;
+        for &wire in others.iter().filter(|wire| **wire != Wire::Tun) {
+            measure_all(&[Case::FORWARDED_GSO], Some(wire), beds, args, &mut lines)?;
+        }
     }
     // These come last, as they turn GRO on where it is off otherwise.
     measure_all(&Case::LIVE, None, beds, args, &mut lines)?;

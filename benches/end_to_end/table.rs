@@ -56,7 +56,7 @@ fn references(peer: Peer) -> impl Iterator<Item = Peer> {
         Peer::Nat => &[Peer::Nebula],
         Peer::Relayed => &[Peer::NebulaRelayed],
         Peer::Policies | Peer::Vip => &[Peer::Auto],
-        Peer::Swarm | Peer::MeshTwin | Peer::SwarmPrevious => &[Peer::Mesh],
+        Peer::Swarm | Peer::SwarmOlder | Peer::MeshTwin | Peer::SwarmPrevious => &[Peer::Mesh],
         _ => &[],
     };
     let all = [Peer::Kernel, Peer::Bare, Peer::Docker]

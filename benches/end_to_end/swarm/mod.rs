@@ -29,9 +29,9 @@ pub const SERVICE: &str = "server";
 const ROUTER: &str = "203.0.113.1";
 /// The tasks' image, under a name that Swarm can't pull.
 const TASK_IMAGE: &str = "localhost:0/lab";
-/// The services on the network `net`. Each has the most aliases that a task announces.
+/// The services on the network `net`. Each has the most aliases with which its announcement is known to be complete.
 const ALIASED: [&str; 3] = ["client", SERVICE, "host-mode"];
-const ALIASES: usize = 64;
+const ALIASES: usize = 63;
 const HOST_MODE_PORT: u16 = 9092;
 const SWARM_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -79,15 +79,16 @@ impl Bystander {
 }
 
 impl Swarm {
-    /// Starts the swarm with the Docker in `OVERLAY_DP_ENGINES`. An `agent` is installed as README says.
-    pub fn start(lab: &Lab, agent: Option<&Path>) -> Result<Swarm> {
+    /// Starts the swarm with the Docker in `OVERLAY_DP_ENGINES`. An `agent` is installed as README says, with
+    /// these options of `attach`.
+    pub fn start(lab: &Lab, agent: Option<&Path>, options: &str) -> Result<Swarm> {
         let nodes = Nodes::start(lab)?;
         let Nodes {
             manager, worker, ..
         } = &nodes;
         let mut driver = "overlay";
         if let Some(agent) = agent {
-            nodes.install(lab, agent)?;
+            nodes.install(lab, agent, options)?;
             driver = "overlay-dp:swarm";
         }
         let network = manager.docker(&format!("network create -d {driver} net"))?;
@@ -153,7 +154,7 @@ impl Swarm {
         }
     }
 
-    /// 768 names of the services, which all resolve in the client's task.
+    /// 756 names of the services, which all resolve in the client's task.
     pub fn many_names() -> Vec<String> {
         let aliases = ALIASED.into_iter().flat_map(aliases_of);
         let short = aliases.flat_map(|alias| [format!("tasks.{alias}"), alias]);
@@ -214,10 +215,10 @@ impl Nodes {
         })
     }
 
-    fn install(&self, lab: &Lab, agent: &Path) -> Result<()> {
+    fn install(&self, lab: &Lab, agent: &Path, options: &str) -> Result<()> {
         let registry = Registry::start(lab.router(), ROUTER, agent, &Debian::tree()?)?;
         let install = format!(
-            "run --rm -v /run/docker.sock:/run/docker.sock {0} swarm install --image {0}",
+            "run --rm -v /run/docker.sock:/run/docker.sock {0} swarm install --image {0} -- {options}",
             registry.image
         );
         self.manager
