@@ -36,14 +36,14 @@ fn parts_import_only_from_lower_layers() {
     for (heading, dir, lowest) in [
         (
             "The agent",
-            "agent",
+            "control-plane/agent",
             "disk | ifnames | json_file | nft | options | path_report | peer | process | report | steps | udp_ports",
         ),
-        ("The cluster", "cluster", "identity"),
-        ("Docker's driver", "docker", "replacement | wire"),
+        ("The cluster", "control-plane/cluster", "identity"),
+        ("Docker's driver", "runtimes/docker", "replacement | wire"),
         (
             "Swarm's commands",
-            "swarm",
+            "runtimes/swarm",
             "address | docker_config | host_access | image | test_objects",
         ),
     ] {
@@ -75,7 +75,10 @@ fn parts_import_only_from_lower_layers() {
 
 #[test]
 fn the_drawings_have_all_modules() {
-    for (heading, dir) in [("The agent", "agent"), ("Swarm's commands", "swarm")] {
+    for (heading, dir) in [
+        ("The agent", "control-plane/agent"),
+        ("Swarm's commands", "runtimes/swarm"),
+    ] {
         let drawn = layers(heading).concat();
         for entry in fs::read_dir(root().join(format!("overlay-dp/crates/{dir}/src"))).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();

@@ -71,12 +71,16 @@ mod tests {
                 "{name} has changed: run 'cargo xtask notices'"
             );
         }
-        for dir in fs::read_dir(root().join("overlay-dp/crates"))
-            .unwrap()
-            .flatten()
-            .filter(|dir| dir.file_name() != "fuzz")
-        {
-            let manifest = fs::read_to_string(dir.path().join("Cargo.toml")).unwrap();
+        let workspace = read("Cargo.toml");
+        let members = workspace
+            .lines()
+            .filter_map(|line| line.strip_prefix("    \"")?.strip_suffix("\","));
+        let crates = Vec::from_iter(
+            members.filter(|dir| dir.starts_with("overlay-dp/crates/") && !dir.ends_with("/fuzz")),
+        );
+        assert!(!crates.is_empty());
+        for dir in crates {
+            let manifest = fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap();
             let lines = manifest
                 .lines()
                 .skip_while(|line| *line != "[dependencies]")

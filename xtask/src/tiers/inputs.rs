@@ -32,7 +32,10 @@ const AREAS: [(&str, Option<Area>); 16] = [
     ("benches/", Some(Area::Benchmarks)),
     ("overlay-dp/crates/fuzz/", Some(Area::NoLab)),
     // The guests of the slow tests run these too.
-    ("overlay-dp/crates/xsk/tests/", Some(Area::EndToEnd)),
+    (
+        "overlay-dp/crates/data-plane/xsk/tests/",
+        Some(Area::EndToEnd),
+    ),
     ("overlay-dp/dist/debian/changelog", Some(Area::NoLab)),
     ("overlay-dp/docs/", Some(Area::NoLab)),
     ("tests/kubernetes/", Some(Area::Kubernetes)),
@@ -162,12 +165,18 @@ mod tests {
         }
         let repeated = |path| repeated(path, ["a", "b"]);
         assert_eq!(repeated("tests/vip/mod.rs"), end_to_end);
-        assert_eq!(repeated("overlay-dp/crates/xsk/tests/a.rs"), end_to_end);
+        assert_eq!(
+            repeated("overlay-dp/crates/data-plane/xsk/tests/a.rs"),
+            end_to_end
+        );
         assert_eq!(repeated("tests/kubernetes/up.sh"), "lint unit kubernetes");
-        assert_eq!(repeated("overlay-dp/crates/dns/tests/a.rs"), "lint unit");
+        assert_eq!(
+            repeated("overlay-dp/crates/data-plane/dns/tests/a.rs"),
+            "lint unit"
+        );
         let all = repeated("a/new/file");
         assert_eq!(all.split(' ').count(), GATE.concat().concat().len());
-        assert_eq!(repeated("overlay-dp/crates/dns/src/lib.rs"), all);
+        assert_eq!(repeated("overlay-dp/crates/data-plane/dns/src/lib.rs"), all);
         assert_eq!(repeated("tests/support/src/lab.rs"), all);
     }
 }
