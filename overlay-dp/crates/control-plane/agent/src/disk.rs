@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use overlay_api::findings::{Code, Finding};
-use overlay_cluster::reserve;
+use overlay_storage::reserve;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 /// The size of a full reserve, unless that is more than an eighth of the disk.

@@ -21,6 +21,7 @@ mod dns;
 pub mod doctor;
 mod egress;
 mod encryption;
+mod exchange;
 mod fdb;
 mod filters;
 mod findings;
@@ -28,7 +29,6 @@ mod hook_changes;
 mod host_firewall;
 mod ifnames;
 mod join;
-mod json_file;
 mod local;
 mod monitor;
 mod multicast;
@@ -68,7 +68,6 @@ pub use host_firewall::container::{
 pub use host_firewall::ingress;
 pub use host_firewall::inspect::with_firewall;
 pub use join::{join_address, join_command};
-pub use json_file::JsonFile;
 #[doc(hidden)]
 pub use local::fuzzing;
 pub use local::{Bridge, BridgeIps, ContainerPort, Labels, LocalState};

@@ -3,11 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use overlay_storage::JsonFile;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-
-use crate::json_file::JsonFile;
 
 /// Loads the JSON file `name` from a directory such as `16816d0b/h1`. Panics if there is none.
 pub fn load<T: Default + DeserializeOwned + Serialize>(dir: &str, name: &str) -> T {

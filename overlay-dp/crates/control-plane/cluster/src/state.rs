@@ -20,8 +20,6 @@ use crate::identity::pki::Identity;
 
 mod changes;
 pub mod events;
-pub mod file;
-pub mod journal;
 pub mod leaving;
 pub mod own_host;
 pub mod replica;

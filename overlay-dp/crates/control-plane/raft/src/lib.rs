@@ -28,7 +28,6 @@ mod pre_vote;
 mod propose;
 mod quorum;
 mod raft;
-pub mod reserve;
 mod runtime;
 mod seal;
 mod serve;

@@ -177,7 +177,7 @@ pub(super) async fn restore(
     check_no_member(instance, path).await?;
     let (dir, target) = (instance.state_dir(), instance.restore_file());
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    let stored = created.and_then(|()| overlay_cluster::replace_file(&target, &backup));
+    let stored = created.and_then(|()| overlay_storage::replace_file(&target, &backup));
     stored.with_context(|| format!("can't write {}", target.display()))?;
     print(json, &serde_json::json!({ "backup": what }), || {
         format!(

@@ -21,11 +21,10 @@ use overlay_core::cluster_state::{ClusterState, Refusal};
 use overlay_core::leases::{LeaseError, Leases, Release, Surplus};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Network, Vni};
 use overlay_core::shell;
+use overlay_storage::JsonFile;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::json_file::JsonFile;
 
 /// The file with the leases, in the state directory.
 pub const FILE: &str = "addresses.json";

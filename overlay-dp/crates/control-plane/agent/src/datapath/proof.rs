@@ -9,9 +9,8 @@ use anyhow::Result;
 use overlay_api::datapath::{Datapath, HookKind, Speed};
 use overlay_core::model::MacAddr;
 use overlay_host::{Uplink, XdpFeatures, offload};
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
-
-use crate::json_file::JsonFile;
 
 /// The file's name in the state directory.
 const FILE: &str = "xdp-proof.json";

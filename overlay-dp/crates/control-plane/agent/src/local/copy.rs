@@ -9,10 +9,10 @@ use overlay_api::Instance;
 use overlay_cluster::Cluster;
 use overlay_core::cluster_state::{self, ClusterState, NetworkSpec, StateUpdate};
 use overlay_core::model::{Encryption, Endpoint};
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, ContainerPort, Store};
-use crate::json_file::JsonFile;
 
 /// The file's name, in the directory of the API's socket.
 const FILE: &str = "containers.json";

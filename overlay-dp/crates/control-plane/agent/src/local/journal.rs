@@ -5,12 +5,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use overlay_cluster::Journal;
 use overlay_core::tables::StaticEntry;
+use overlay_storage::Journal;
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, ContainerPort, LocalState};
-use crate::json_file::JsonFile;
 
 /// The contents of `agent.json`, which is only read if there is no journal yet.
 #[derive(Default, Serialize, Deserialize)]
@@ -140,7 +140,7 @@ fn unwritten(path: &Path) -> String {
     format!("can't write {}", path.display())
 }
 
-/// Removes files that were being written when an agent died. [`overlay_cluster::replace_file`] gives
+/// Removes files that were being written when an agent died. [`overlay_storage::replace_file`] gives
 /// them this extension.
 fn remove_unfinished(dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {

@@ -5,10 +5,10 @@ use std::fs;
 use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_core::leases::Leases;
 use overlay_core::model::Endpoint;
+use overlay_storage::JsonFile;
 
 use super::journal::{JOURNAL, JournalFile, SLACK, SPARE, WHOLE, Whole};
 use super::*;
-use crate::json_file::JsonFile;
 use crate::{addresses, samples};
 
 /// A container's port in the first network.
@@ -231,7 +231,7 @@ fn a_change_that_could_not_be_written_follows_with_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let mut file = JournalFile::open(dir.path()).unwrap();
     // Like a full disk, this device refuses the write.
-    file.journal = overlay_cluster::Journal::resume("/dev/full".as_ref(), 0, 0).unwrap();
+    file.journal = overlay_storage::Journal::resume("/dev/full".as_ref(), 0, 0).unwrap();
     let error = file.write(&[added(port(1, 1))]).unwrap_err();
     assert!(error.to_string().contains(JOURNAL), "{error}");
     file.write(&[added(port(2, 2))]).unwrap();

@@ -10,10 +10,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use overlay_api::nat_traversal::RelayListener;
 use overlay_cluster::Cluster;
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
-
-use crate::json_file::JsonFile;
 
 const FILE: &str = "relay.json";
 

@@ -22,7 +22,7 @@ const OWNER: &str = "incarnation";
 /// A file is compacted after as many changes as it had entries, plus this many.
 const SPARE: usize = 64;
 
-type Lines = overlay_cluster::Journal<Change>;
+type Lines = overlay_storage::Journal<Change>;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -194,7 +194,7 @@ fn append(path: &Path, change: &Change) -> io::Result<()> {
     file.write_all(&Lines::line(change)?)
 }
 
-/// Like [`overlay_cluster::replace_file`], but without waiting for a disk.
+/// Like [`overlay_storage::replace_file`], but without waiting for a disk.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_file_name("new");
     let written = fs::write(&new, content).and_then(|()| fs::rename(&new, path));

@@ -14,12 +14,12 @@ use ipnetwork::IpNetwork;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::backoff::Backoff;
 use overlay_core::model::{Host, HostId, Network, overlap};
+use overlay_storage::JsonFile;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::json_file::JsonFile;
 use crate::peer::{self, AgentRequest};
 
 /// The number of subnets that count for one host.

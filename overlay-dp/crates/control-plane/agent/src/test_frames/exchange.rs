@@ -1,6 +1,7 @@
 //! Sends and receives test frames on a container's own interface.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,17 +10,19 @@ use overlay_core::slowpath::test_frame;
 use overlay_gso::offload::OFFLOAD_LEN;
 use overlay_gso::socket::PacketSocket;
 use overlay_host::Netlink;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::Errno;
+use tokio::net::UdpSocket;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
+use crate::exchange::Attempts;
 use crate::local::{ContainerPort, open_netns};
 use crate::peer::Exchange;
 
-/// How many frames are sent before the exchange has failed.
-const FRAMES: u32 = 15;
-/// How long each of them waits for a frame from the other end.
-const INTERVAL: Duration = Duration::from_millis(100);
+const ATTEMPTS: Attempts = Attempts {
+    count: 15,
+    interval: Duration::from_millis(100),
+};
 
 impl Exchange {
     /// A new exchange between a port and another MAC.
@@ -51,7 +54,11 @@ impl Exchange {
         let ifindex = link
             .context("the container's interface is not ready")?
             .index;
-        let has_received = spawn_blocking(move || inside.run(|| self.run_on(ifindex))).await???;
+        // Closing a packet socket blocks.
+        let runtime = Handle::current();
+        let has_received =
+            spawn_blocking(move || inside.run(|| runtime.block_on(self.run_on(ifindex))))
+                .await???;
         ensure!(
             has_received || !is_limited,
             "the container's rate limit may have dropped the frames"
@@ -59,7 +66,7 @@ impl Exchange {
         Ok(has_received)
     }
 
-    fn run_on(self, ifindex: u32) -> io::Result<bool> {
+    async fn run_on(self, ifindex: u32) -> io::Result<bool> {
         let socket = PacketSocket::open_matching(ifindex, test_frame::NONCE_AT as u32, self.nonce)?;
         let frame = test_frame::build(self.own.0, self.other.0, self.nonce);
         let bytes = [&[0; OFFLOAD_LEN][..], &frame].concat();
@@ -68,19 +75,13 @@ impl Exchange {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => Ok(()),
             result => result,
         };
-        let interval = Timespec::try_from(INTERVAL).map_err(io::Error::other)?;
-        for _ in 0..FRAMES {
-            send()?;
-            let mut waiting = [PollFd::new(&socket, PollFlags::IN)];
-            retry_on_intr(|| poll(&mut waiting, Some(&interval)))?;
-            if waiting[0].revents().contains(PollFlags::IN) {
-                // Another container may only just have begun to listen, and the path may lose some frames.
-                if self.other.0 != test_frame::AGENT {
-                    (0..3).try_for_each(|_| send())?;
-                }
-                return Ok(true);
-            }
+        // Tokio's type only waits for the socket here.
+        let waiting = UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        let has_received = ATTEMPTS.exchange(send, waiting.readable()).await?;
+        // Another container may only just have begun to listen, and the path may lose some frames.
+        if has_received && self.other.0 != test_frame::AGENT {
+            (0..3).try_for_each(|_| send())?;
         }
-        Ok(false)
+        Ok(has_received)
     }
 }

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use overlay_host::{PreviousUplink, Uplink};
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::json_file::JsonFile;
 use crate::options::Options;
 
 const FILE: &str = "uplink.json";

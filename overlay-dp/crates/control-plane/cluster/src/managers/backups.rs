@@ -16,8 +16,8 @@ use tokio::time::sleep;
 
 use super::RaftSlot;
 use crate::error::Error;
+use crate::state;
 use crate::state::replica::Replica;
-use crate::state::{self, file};
 
 /// The time between two regular backups.
 const INTERVAL: Duration = Duration::from_secs(12 * 3600);
@@ -193,7 +193,7 @@ impl Series {
             _ => {}
         }
         let path = dir.join(format!("{}{name}{EXTENSION}", self.prefix));
-        file::replace(&path, backup)?;
+        overlay_storage::replace_file(&path, backup)?;
         let mut others = list(dir, self.prefix);
         others.retain(|(_, other)| *other != path);
         let old = others

@@ -9,7 +9,7 @@ use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::state::{self, file};
+use crate::state;
 use crate::transport::resolve::literal;
 
 /// The file's contents.
@@ -60,7 +60,7 @@ impl SavedPeers {
     pub fn save(&self, dir: &Path) -> Result<(), Error> {
         let path = state::peers_path(dir);
         let bytes = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
-        match bytes.and_then(|bytes| file::replace(&path, &bytes)) {
+        match bytes.and_then(|bytes| overlay_storage::replace_file(&path, &bytes)) {
             Ok(_) => Ok(()),
             Err(e) => Err(Error::State {
                 path,

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use overlay_core::cluster_state::{ClusterState, Signature, StateUpdate};
 use overlay_core::format::{EncodeError, pack, unpack};
 use overlay_core::model::HostId;
+use overlay_storage::Journal;
 use serde::{Deserialize, Serialize};
 
-use super::journal::Journal;
 use super::{Stored, signature};
 use crate::hex;
 

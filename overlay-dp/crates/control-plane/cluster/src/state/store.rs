@@ -10,11 +10,11 @@ use std::sync::Arc;
 use overlay_core::cluster_state::{Removals, Signature, StateId, StateUpdate};
 use overlay_core::format::{self, Format, pack};
 use overlay_core::model::HostId;
+use overlay_storage::Journal;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 
 use super::changes::{self, SavedUpdate};
-use super::journal::Journal;
-use super::{RELEASE, Stored, Written, file, path, remove};
+use super::{RELEASE, Stored, Written, path, remove};
 use crate::error::Error;
 use crate::identity::pki::Identity;
 
@@ -203,7 +203,7 @@ impl Saved {
             release: Some(RELEASE.to_owned()),
         };
         let content = serde_json::to_vec_pretty(&written)?;
-        file::replace(&path(dir), &content)?;
+        overlay_storage::replace_file(&path(dir), &content)?;
         (self.size, self.format) = (content.len() as u64, format);
         let version = state.version();
         self.state = StateId { version, signature };

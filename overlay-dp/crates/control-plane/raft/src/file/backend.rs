@@ -1,14 +1,13 @@
-//! redb's access to the file, with the [disk reserve](crate::reserve) behind its writes.
+//! redb's access to the file, with the [disk reserve](reserve) behind its writes.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
+use overlay_storage::reserve;
 use redb::backends::FileBackend;
 use redb::{BackendError, DatabaseError, StorageBackend};
-
-use crate::reserve;
 
 type Offset = Bound<u64>;
 

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use overlay_agent::JsonFile;
-use overlay_cluster::Journal;
+use overlay_storage::{Journal, JsonFile};
 use serde::{Deserialize, Serialize};
 
 use super::{DockerEndpoint, FILE, HeldAddress, Records, TrackedMap};

@@ -80,7 +80,7 @@ impl Record {
             .mode(0o700)
             .create(STATE_DIR);
         created
-            .and_then(|()| overlay_cluster::replace_file(Path::new(FILE), &bytes))
+            .and_then(|()| overlay_storage::replace_file(Path::new(FILE), &bytes))
             .map(drop)
             .with_context(|| format!("can't write {FILE}"))
     }

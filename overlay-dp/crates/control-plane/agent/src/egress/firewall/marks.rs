@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result};
 use overlay_api::Instance;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Nftables;
+use overlay_storage::JsonFile;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::{iptables, sysctl, table};
 use crate::host_firewall::firewalld;
-use crate::json_file::JsonFile;
 
 const FILE: &str = "firewall.json";
 

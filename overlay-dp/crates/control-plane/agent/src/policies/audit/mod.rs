@@ -20,6 +20,7 @@ use overlay_core::policy::{
     Connection, DNS_PORT, DomainPattern, PolicyDirection, PolicyProtocol, PortRange, Selector,
     identity,
 };
+use overlay_storage::JsonFile;
 use rangemap::RangeInclusiveSet;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -31,7 +32,6 @@ use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
 use crate::dns::SeenNames;
 use crate::filters::audit::{BridgeFlow, BridgeFlows};
-use crate::json_file::JsonFile;
 
 const FILE: &str = "audited.json";
 

@@ -13,15 +13,16 @@ use rustix::net::{
 };
 use tokio::net::UdpSocket;
 use tokio::sync::broadcast::Receiver;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::datapath::Echoes;
+use crate::exchange::Attempts;
 use crate::reachability::probes::{FLOOR, headers};
 
-/// How often a request is sent.
-const TRIES: u32 = 4;
-/// How long to wait for an answer each time.
-const WAIT: Duration = Duration::from_millis(250);
+const ATTEMPTS: Attempts = Attempts {
+    count: 4,
+    interval: Duration::from_millis(250),
+};
 
 /// Whether one of these VTEPs answers. `own` is this host's.
 ///
@@ -29,22 +30,17 @@ const WAIT: Duration = Duration::from_millis(250);
 /// Returns an error if the kernel provides no socket.
 pub async fn answers(own: IpAddr, vteps: &[SocketAddr], echoes: &Echoes) -> io::Result<bool> {
     let socket = UdpSocket::from_std(overlay_host::echo_socket(own)?)?;
-    let nonce = rand::random();
-    let request = request(own, nonce);
-    let mut echoes = echoes.subscribe();
-    for _ in 0..TRIES {
-        for vtep in vteps {
-            sent(*vtep, socket.send_to(&request, vtep).await);
-        }
-        let answer = async {
-            while next_nonce(&socket, &mut echoes).await? != Some(nonce) {}
-            io::Result::Ok(())
-        };
-        if let Ok(answered) = timeout(WAIT, answer).await {
-            return answered.map(|()| true);
-        }
-    }
-    Ok(false)
+    let (nonce, mut echoes) = (rand::random(), echoes.subscribe());
+    let send = || {
+        send_all(vteps, |vtep| {
+            sendto(&socket, &request(own, nonce), SendFlags::empty(), &vtep)
+        })
+    };
+    let answer = async {
+        while next_nonce(&socket, &mut echoes).await? != Some(nonce) {}
+        Ok(())
+    };
+    ATTEMPTS.exchange(send, answer).await
 }
 
 /// Sends a VTEP `count` requests within a moment, and returns how many get no answer.
@@ -63,7 +59,7 @@ pub async fn count_lost(
     for nonce in &open {
         sent(vtep, socket.send_to(&request(own, *nonce), vtep).await);
     }
-    let deadline = Instant::now() + TRIES * WAIT;
+    let deadline = Instant::now() + ATTEMPTS.count * ATTEMPTS.interval;
     while !open.is_empty()
         && let Ok(received) = timeout_at(deadline, next_nonce(&socket, &mut echoes)).await
     {
@@ -93,25 +89,29 @@ pub async fn answers_to_data_port(
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::RAW, flags, Some(ipproto::RAW))?;
     let (nonce, mut echoes) = (rand::random(), echoes.subscribe());
-    for _ in 0..TRIES {
-        for vtep in vteps {
-            let to = SocketAddr::new(vtep.ip(), 0);
-            let packet = packet(own, *vtep, nonce);
-            let done = sendto(&socket, &packet, SendFlags::empty(), &to);
-            sent(*vtep, done.map_err(io::Error::from));
-        }
-        let answer = async {
-            while !echoes
-                .recv()
-                .await
-                .is_ok_and(|reply| reply.answer.nonce == nonce)
-            {}
-        };
-        if timeout(WAIT, answer).await.is_ok() {
-            return Ok(true);
-        }
+    let send_to = |vtep: SocketAddr| {
+        let to = SocketAddr::new(vtep.ip(), 0);
+        sendto(&socket, &packet(own, vtep, nonce), SendFlags::empty(), &to)
+    };
+    let answer = async {
+        while !echoes
+            .recv()
+            .await
+            .is_ok_and(|reply| reply.answer.nonce == nonce)
+        {}
+        Ok(())
+    };
+    ATTEMPTS.exchange(|| send_all(vteps, send_to), answer).await
+}
+
+fn send_all(
+    vteps: &[SocketAddr],
+    send_to: impl Fn(SocketAddr) -> rustix::io::Result<usize>,
+) -> io::Result<()> {
+    for vtep in vteps {
+        sent(*vtep, send_to(*vtep).map_err(io::Error::from));
     }
-    Ok(false)
+    Ok(())
 }
 
 /// Waits for a packet, and returns its nonce if it is an answer. A VTEP under IPsec answers to the

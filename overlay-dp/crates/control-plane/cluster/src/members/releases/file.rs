@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::HostRelease;
 use crate::members::Members;
-use crate::state::{self, file};
+use crate::state;
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +57,10 @@ impl ReleaseFile {
         let (dir, records) = (self.dir.clone(), self.members.release_records());
         let write = move || {
             if records != *saved && state::path(&dir).exists() {
-                file::replace(&state::releases_path(&dir), &serde_json::to_vec(&records)?)?;
+                overlay_storage::replace_file(
+                    &state::releases_path(&dir),
+                    &serde_json::to_vec(&records)?,
+                )?;
                 *saved = records;
             }
             Ok(())

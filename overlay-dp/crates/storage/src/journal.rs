@@ -10,11 +10,10 @@ use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
-use overlay_raft::reserve;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::file;
+use crate::{replace_file, reserve};
 
 const FORMAT: u32 = 1;
 
@@ -71,7 +70,7 @@ impl<C: Serialize + DeserializeOwned> Journal<C> {
     pub fn create(path: &Path, changes: &[C]) -> io::Result<Journal<C>> {
         let bytes = Journal::text(changes)?;
         Ok(Journal {
-            file: file::replace(path, &bytes)?,
+            file: replace_file(path, &bytes)?,
             path: path.to_owned(),
             len: bytes.len() as u64,
             changes: changes.len(),

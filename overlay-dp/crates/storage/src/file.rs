@@ -7,13 +7,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use overlay_raft::reserve;
+use crate::reserve;
 
 /// Replaces a file, which only its owner can read, and returns the new one.
 ///
 /// # Errors
 /// Returns an error if the new file can't be written. The old one stays then.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<File> {
+pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<File> {
     let mut new = OsString::from(path);
     new.push(".new");
     // A part of it would take up the last room on a full disk.
@@ -52,7 +52,7 @@ mod tests {
         // A directory can't be replaced by a file.
         let path = dir.path().join("state");
         fs::create_dir(&path).unwrap();
-        assert!(replace(&path, b"new").is_err());
+        assert!(replace_file(&path, b"new").is_err());
         let left = fs::read_dir(dir.path()).unwrap();
         assert_eq!(left.count(), 1);
     }

@@ -56,7 +56,7 @@ impl<T: Default + DeserializeOwned + Serialize> JsonFile<T> {
     /// Returns an error if the new file can't be written. The old one stays then.
     pub fn save(&self, content: &T) -> Result<()> {
         let text = serde_json::to_vec_pretty(content)?;
-        overlay_cluster::replace_file(&self.path, &text)
+        crate::replace_file(&self.path, &text)
             .with_context(|| format!("can't write {}", self.path.display()))?;
         Ok(())
     }
