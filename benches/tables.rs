@@ -17,8 +17,8 @@ use overlay_common::layout::{Config, FdbEntry, FdbKey, names};
 use overlay_common::outer::OuterV4;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::{ETH_P_IP, map_v4};
-use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
-use overlay_core::tables::{MapUpdate, Tables};
+use overlay_dataplane::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
+use overlay_dataplane::tables::{MapUpdate, Tables};
 use overlay_frames::{BROADCAST, Ends};
 
 fn main() -> Result<()> {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use overlay_bench::process::memory;
 use overlay_bench::*;
 use overlay_common::layout::names;
-use overlay_core::tables::Tables;
+use overlay_dataplane::tables::Tables;
 
 use crate::table::{Table, quantile};
 

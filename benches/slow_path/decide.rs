@@ -11,8 +11,8 @@ use overlay_common::counters::DropReason;
 use overlay_common::outer::OuterV4;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::ETH_P_IP;
-use overlay_core::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
-use overlay_core::tables::{MapUpdate, Tables};
+use overlay_dataplane::slowpath::{DnsClient, FloodLimit, Output, SlowPath};
+use overlay_dataplane::tables::{MapUpdate, Tables};
 
 /// Output for answers. It reuses the same memory, as the TX ring soon does.
 struct Room {

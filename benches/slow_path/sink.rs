@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use aya::programs::{SchedClassifier, TcAttachType};
-use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::names;
+use overlay_dataplane::bpf::Bpf;
 use overlay_lab::Ns;
 
 /// Counts and drops all frames for a container, before its network stack handles them. It uses the

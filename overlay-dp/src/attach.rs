@@ -9,7 +9,7 @@ use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_cli::attach::{AttachArgs, default_host_name};
 use overlay_cli::token_arg;
-use overlay_core::slowpath::FloodLimit;
+use overlay_dataplane::slowpath::FloodLimit;
 use overlay_docker_api::Client;
 use overlay_kubernetes::join_secret::{JoinSecret, host_name_of};
 

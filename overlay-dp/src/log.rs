@@ -101,7 +101,7 @@ mod tests {
             ),
             (
                 "overlay_dp::dns=off",
-                "overlay_agent::dns=off,overlay_bpf::dns=off,overlay_docker::dns=off,\
+                "overlay_agent::dns=off,overlay_dataplane::bpf::dns=off,overlay_docker::dns=off,\
                  overlay_kubernetes::dns=off,overlay_server::dns=off,overlay_dp::dns=off",
             ),
         ] {

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use aya::EbpfLoader;
 use aya::maps::{PerCpuArray, PerCpuValues};
-use overlay_api::instance::maps_dir;
-use overlay_bpf::Bpf;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::names;
 use overlay_common::policy::{RuleKey, Subject};
 use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, SlotKey};
 use overlay_common::wire::map_v4;
-use overlay_core::tables::MapUpdate;
+use overlay_core::datapath::maps_dir;
+use overlay_dataplane::bpf::Bpf;
+use overlay_dataplane::tables::MapUpdate;
 
 use super::object::{Pins, object_file};
 use super::world::*;

@@ -16,17 +16,16 @@ use overlay_common::counters::{DropReason, Stat};
 use overlay_common::fair_queue::{self, Ticket};
 use overlay_common::layout::{Config, FdbKey, MARK_ADMITTED, names};
 use overlay_common::policy::RuleKey;
-use overlay_common::punt;
-use overlay_common::sizes;
 use overlay_common::source_line::SourceLine;
 use overlay_common::verdict::testing::Memory;
+use overlay_common::{punt, sizes};
 
 /// The size of the LRU maps with [`Object::load_tracking`].
 pub const LRU_ROOM: u32 = 1024;
 
 /// The options with which tests load the object as an agent does.
-pub fn small_maps() -> overlay_bpf::LoadOptions {
-    overlay_bpf::LoadOptions {
+pub fn small_maps() -> overlay_dataplane::bpf::LoadOptions {
+    overlay_dataplane::bpf::LoadOptions {
         has_small_maps: true,
         ..Default::default()
     }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use nix::net::if_::if_nametoindex;
 use overlay_api::datapath::HookKind;
-use overlay_bpf::{Bpf, Site};
+use overlay_dataplane::bpf::{Bpf, Site};
 use overlay_host::netns::Netns;
 
 use super::object::Pins;

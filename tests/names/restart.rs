@@ -24,7 +24,7 @@ fn programs(host: &Host) -> Result<BTreeMap<PathBuf, u64>> {
 
 fn layout_dir(host: &Host) -> PathBuf {
     let pins = Path::new("/sys/fs/bpf/overlay-dp").join(&host.instance);
-    pins.join(overlay_api::instance::LAYOUT_VERSION)
+    pins.join(overlay_core::datapath::LAYOUT_VERSION)
 }
 
 #[test]

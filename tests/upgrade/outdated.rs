@@ -7,8 +7,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use overlay_api::instance::LAYOUT_VERSION;
-use overlay_bpf::{ResolverHook, ResolverProgram};
+use overlay_core::datapath::LAYOUT_VERSION;
+use overlay_dataplane::bpf::{ResolverHook, ResolverProgram};
 use overlay_lab::{Host, Lab, LabSpec, test};
 
 use super::{BIN, pins_of};

@@ -90,3 +90,26 @@ fn the_drawings_have_all_modules() {
         }
     }
 }
+
+#[test]
+fn the_data_plane_knows_neither_the_cluster_nor_a_runtime() {
+    let dir = root().join("overlay-dp/crates/data-plane/dataplane");
+    let mut all = fs::read_to_string(dir.join("Cargo.toml"))
+        .unwrap()
+        .replace('-', "_");
+    for part in ["bpf", "datapath", "slowpath", "tables"] {
+        all += &source(&dir.join("src").join(part), 1);
+    }
+    for name in [
+        "overlay_agent",
+        "overlay_api",
+        "overlay_cluster",
+        "overlay_docker",
+        "overlay_kubernetes",
+        "cluster_state",
+        "leases::",
+        "is_swarm",
+    ] {
+        assert!(!all.contains(name), "{name}");
+    }
+}

@@ -6,11 +6,12 @@ pub mod selection;
 
 use std::ffi::OsString;
 use std::panic::resume_unwind;
+use std::process::Command;
 use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::process::{cargo, find_program, is_root, run, step, timed};
+use crate::process::{cargo, find_program, is_root, output, run, step, target_dir, timed};
 use crate::{cargo_tools, demo, ebpf, engines, packages, previous, sudo};
 use libtest::{Job, Program, Tally};
 use nextest::Nextest;
@@ -115,7 +116,7 @@ pub fn slow() -> Result<bool> {
     Ok(runner.run("only the slow tests have run")?.has_passed)
 }
 
-/// Runs the doc tests, and the demo that README shows.
+/// Runs the doc tests, and the demo and the example that README shows.
 ///
 /// # Errors
 /// Returns an error if one fails.
@@ -123,7 +124,34 @@ pub fn examples() -> Result<()> {
     timed("doc tests", || {
         run(cargo().args(["test", "--quiet", "--workspace", "--doc"]))
     })?;
-    timed("the demo", demo::check_readme)
+    timed("the demo", demo::check_readme)?;
+    timed("the data plane's example", check_example)
+}
+
+/// Runs README's commands for the example. Both hosts must use XDP, and receive frames by AF_XDP.
+fn check_example() -> Result<()> {
+    const BUILD: &str = "build --example two_hosts";
+    const PROGRAM: &str = "debug/examples/two_hosts";
+    let commands = format!("cargo {BUILD} && sudo target/{PROGRAM}");
+    ensure!(
+        include_str!("../../README.md").contains(&commands),
+        "README lacks '{commands}'"
+    );
+    run(cargo().args(BUILD.split(' ')))?;
+    let printed = output(&mut sudo::as_root(&Command::new(
+        target_dir().join(PROGRAM),
+    )));
+    let printed = printed.with_context(|| format!("the example has failed: see '{commands}'"))?;
+    let has_used_both = |line: &&str| {
+        line.contains("xdp native on the port, xdp native on the uplink")
+            && line.ends_with("by AF_XDP")
+            && !line.contains(" 0 frames")
+    };
+    ensure!(
+        printed.lines().filter(has_used_both).count() == 2,
+        "the example has printed:\n{printed}"
+    );
+    Ok(())
 }
 
 /// Installs and builds what all but the basic tests need. Returns the environment in which they find it.

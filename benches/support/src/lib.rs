@@ -17,11 +17,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use aya::programs::{Program, TestRun, TestRunOptions};
 use criterion::Criterion;
-use overlay_bpf::Bpf;
 use overlay_common::layout::Config;
 use overlay_common::wire::{Mac, map_v4};
 use overlay_core::model::{Endpoint, MacAddr, Multicast, Network, Stack, Vni};
-use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, Tables};
+use overlay_dataplane::bpf::Bpf;
+use overlay_dataplane::tables::{LocalVtep, MapUpdate, NextHop, Tables};
 use overlay_frames::{BROADCAST, ETH_ARP, Ends, eth};
 
 /// The interface on which all frames of BPF_PROG_TEST_RUN arrive: the loopback.

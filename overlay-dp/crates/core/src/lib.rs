@@ -1,5 +1,5 @@
-//! The part of overlay-dp that does no I/O: the cluster state, address leases, the forwarding
-//! tables, and the slow path, which handles the frames that the eBPF programs punt.
+//! What all parts of overlay-dp share: the model of networks and endpoints, policies and their rules, the stored
+//! format, the cluster state and address leases.
 //!
 //! Nothing here uses sockets, clocks or random number generators. Time and random values are
 //! arguments.
@@ -8,16 +8,14 @@
 pub mod backends;
 pub mod backoff;
 pub mod cluster_state;
+pub mod datapath;
 pub mod fnv;
 pub mod format;
 pub mod health;
 pub mod leases;
-pub mod maglev;
 pub mod model;
 pub mod multicast;
 pub mod policy;
 pub mod rules;
 pub mod shell;
-pub mod slowpath;
-pub mod tables;
 mod text;

@@ -43,6 +43,9 @@ pub use task_spec::TaskSpec;
 /// The bits that are set in the first octet of each [`Network::alternative_mac`].
 const ALTERNATIVE_MAC: u8 = 0x82;
 
+/// A network with more hosts than this is [large](crate::cluster_state::ClusterState::is_large).
+pub const MAX_MESH: usize = 32;
+
 /// A network: one L2 segment. Every host of the cluster knows all networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
@@ -162,6 +165,22 @@ impl Subnet {
 }
 
 impl Network {
+    /// An unencrypted network with one subnet.
+    pub fn new(name: &str, vni: Vni, subnet: IpNetwork, gateway: IpAddr) -> Network {
+        Network {
+            name: name.to_owned(),
+            vni,
+            subnet,
+            gateway,
+            ipv6: None,
+            internal: false,
+            encrypted: false,
+            multicast: None,
+            labels: BTreeMap::new(),
+            switched: Encryption::default(),
+        }
+    }
+
     /// The network's identity: a hash of the definition that it was created with.
     pub fn id(&self) -> NetworkId {
         // As a number, it would take nine or ten bytes in each endpoint.
@@ -331,6 +350,25 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// A container with one address, which is no task of a service.
+    pub fn new(name: &str, vni: Vni, mac: MacAddr, ip: IpAddr) -> Endpoint {
+        Endpoint {
+            name: name.to_owned(),
+            vni,
+            mac,
+            ips: vec![ip],
+            aliases: Vec::new(),
+            service: None,
+            router: false,
+            unready: false,
+            network_id: None,
+            swarm_vip: None,
+            assigned: None,
+            task_spec: None,
+            stack: Stack::default(),
+        }
+    }
+
     /// Whether the endpoint names this service, in any case.
     pub fn is_task_of(&self, service: &str) -> bool {
         let own = self.service.as_deref();

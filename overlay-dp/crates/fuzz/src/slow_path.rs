@@ -7,8 +7,8 @@ use overlay_common::counters::DropReason;
 use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::wire::ETH_LEN;
 use overlay_core::model::{Endpoint, MacAddr, Network, Stack, Subnet, Vni};
-use overlay_core::slowpath::{DnsClient, FloodLimit, LEARNING, Output, SlowPath};
-use overlay_core::tables::{LocalVtep, MapUpdate, NextHop, Tables};
+use overlay_dataplane::slowpath::{DnsClient, FloodLimit, LEARNING, Output, SlowPath};
+use overlay_dataplane::tables::{LocalVtep, MapUpdate, NextHop, Tables};
 
 use crate::world::{A, B, R, VTEP, VTEP_R, inner, ip4, ip6, mac, memberships, vxlan};
 
@@ -43,7 +43,7 @@ impl Output for Check<'_> {
     fn drop(&mut self, _: DropReason) {}
 }
 
-fn build() -> Result<Tables, overlay_core::tables::Error> {
+fn build() -> Result<Tables, overlay_dataplane::tables::Error> {
     let mut tables = Tables::new(LocalVtep {
         vtep: Ipv4Addr::from(VTEP).into(),
         data_port: 4789,

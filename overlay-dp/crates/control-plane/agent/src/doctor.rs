@@ -29,7 +29,7 @@ pub async fn check(options: &Options, is_running: bool) -> Vec<Check> {
     }
     let mut checks = kernel::check(options);
     checks.extend(directories(&options.instance));
-    if let Err(error) = overlay_bpf::check_takeover(&options.instance.pin_dir()) {
+    if let Err(error) = overlay_dataplane::bpf::check_takeover(&options.instance.pin_dir()) {
         checks.push(Check::of("data path", Err(error)));
     }
     let (host, uplink) = match uplink(options).await {

@@ -4,9 +4,9 @@ use anyhow::{Result, bail, ensure};
 use overlay_api::FdbRow;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::{MacAddr, Vni};
-use overlay_core::tables::{Origin, StaticEntry, Tables};
+use overlay_dataplane::Datapath;
+use overlay_dataplane::tables::{Origin, StaticEntry, Tables};
 
-use crate::datapath::Datapath;
 use crate::local::{Change, LocalState, Saved};
 use crate::ports::Ports;
 use crate::underlay::Underlay;

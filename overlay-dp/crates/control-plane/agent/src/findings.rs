@@ -6,8 +6,8 @@ use std::time::Instant;
 use overlay_api::findings::{Code, Finding};
 use overlay_cluster::Cluster;
 use overlay_common::wire::ip16;
+use overlay_dataplane::Asked;
 
-use crate::datapath::Asked;
 use crate::local::ContainerPort;
 use crate::policies::label_problems;
 use crate::reconciler::{Components, Reconciler};

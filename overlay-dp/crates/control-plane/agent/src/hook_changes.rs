@@ -10,10 +10,10 @@ use futures_util::{StreamExt as _, stream};
 use overlay_api::datapath::HookKind;
 use overlay_cluster::Cluster;
 use overlay_core::backoff::Backoff;
+use overlay_dataplane::SharedTables;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::datapath::SharedTables;
 use crate::peer::{self, AgentRequest};
 
 /// The delays between rounds. A starting agent has yet to connect to the other hosts.

@@ -5,7 +5,7 @@
 //!   agent                                        the event loop, which routes events
 //!   reconciler, verify                           apply and check the desired state
 //!   ports | underlay | egress | services | policies | dns | encryption
-//!   desired | datapath | addresses | remote | reachability | filters | host_firewall
+//!   desired | addresses | remote | reachability | filters | host_firewall
 //!   local                                        the ports and static entries, and their journal
 //! ```
 //!
@@ -14,7 +14,6 @@
 
 mod addresses;
 mod agent;
-mod datapath;
 mod desired;
 mod disk;
 mod dns;
@@ -58,7 +57,6 @@ mod verify;
 
 pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
 pub use agent::{AgentHandle, ContainerPolicies, FrontEnds, clean_up_after_dead_agent, run};
-pub use datapath::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 pub use egress::misrouted_reply;
 pub use encryption::KeyBook;
 pub use host_firewall::bridge::closed_bridge;
@@ -74,6 +72,7 @@ pub use local::{Bridge, BridgeIps, ContainerPort, Labels, LocalState};
 pub use nat_traversal::configure_nat_traversal;
 pub use options::Options;
 pub use overlay_cluster::Token;
+pub use overlay_dataplane::{Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult};
 pub use policies::AuditRecord;
 pub use ports::{Attach, DockerName, Placement, SwarmTask};
 pub use process::service_manager::{failed as rest_after_failure, status as tell_service_manager};

@@ -17,12 +17,12 @@ use overlay_common::verdict::Frame as _;
 use overlay_common::wire::{Ip16, be16};
 use overlay_common::{punt, resolver};
 use overlay_core::model::{MacAddr, Vni, ip_addr};
-use overlay_core::slowpath::Bytes;
-use overlay_core::tables::Tables;
+use overlay_dataplane::slowpath::Bytes;
+use overlay_dataplane::tables::Tables;
+use overlay_dataplane::{Asked, Datapath, Inner, View};
 use overlay_netfilter::trace::Traces;
 use tokio::time::{Instant, sleep_until};
 
-use crate::datapath::{Asked, Datapath, Inner, View};
 use crate::egress::Egress;
 use crate::local::{ContainerPort, LocalState};
 use crate::policies::Domains;

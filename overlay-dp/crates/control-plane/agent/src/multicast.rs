@@ -8,10 +8,10 @@ use overlay_api::mdb::MdbRow;
 use overlay_cluster::Cluster;
 use overlay_core::model::Vni;
 use overlay_core::multicast::Group;
-use overlay_core::slowpath::MdbEntry;
-use overlay_core::tables::GroupRow;
+use overlay_dataplane::slowpath::MdbEntry;
+use overlay_dataplane::tables::GroupRow;
+use overlay_dataplane::{Datapath, SharedTables};
 
-use crate::datapath::{Datapath, SharedTables};
 use crate::local::LocalState;
 use crate::report::{Report, network_name};
 use crate::underlay::Underlay;

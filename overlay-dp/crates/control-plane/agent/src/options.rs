@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use overlay_api::Instance;
 use overlay_api::datapath::{Datapath, OnExit};
-use overlay_core::slowpath::FloodLimit;
+use overlay_dataplane::bpf::LoadOptions;
+use overlay_dataplane::slowpath::FloodLimit;
+use overlay_dataplane::tables::LocalVtep;
+use overlay_dataplane::{Mode, Settings};
 use overlay_kubernetes::join_secret::JoinSecret;
 
 /// The options of `attach`, without those of the front ends.
@@ -72,6 +75,35 @@ impl Options {
     /// Whether the user has left the choice of the uplink to the agent.
     pub(crate) fn chooses_uplink(&self) -> bool {
         self.iface.is_none() && self.advertise.is_none()
+    }
+
+    /// The settings of the data plane, given this host's VTEP address and the containers' MTU in bytes.
+    pub(crate) fn data_plane(&self, vtep: IpAddr, mtu: u32) -> Settings {
+        Settings {
+            local: LocalVtep {
+                vtep,
+                data_port: self.data_port,
+                esp_port: self.esp_port,
+                mtu,
+                redirects: self.is_in_kubernetes(),
+            },
+            mode: match self.datapath {
+                Datapath::Auto => Mode::Auto,
+                Datapath::Xdp => Mode::Xdp,
+                Datapath::Tcx => Mode::Tcx,
+            },
+            pin_dir: self.instance.pin_dir(),
+            state_dir: self.instance.state_dir(),
+            owner: self.instance.owner(),
+            flood: self.flood,
+            programs: LoadOptions {
+                has_log: self.bpf_log,
+                has_small_maps: self.small_maps,
+                no_redispatch: self.no_redispatch,
+                keeps_tunnel_gso: self.keep_tunnel_gso,
+                crypt_far: 0,
+            },
+        }
     }
 
     /// Whether this host is a node of a Kubernetes cluster.

@@ -5,6 +5,8 @@ use std::collections::HashSet;
 use overlay_api::findings::{Code, Finding};
 use overlay_cluster::Cluster;
 use overlay_core::model::{Host, Vni};
+pub use overlay_dataplane::log_repair;
+use overlay_dataplane::{Fault, FaultKind};
 
 /// The findings so far.
 #[derive(Default)]
@@ -39,6 +41,17 @@ impl Report {
     /// Adds a finding about a host.
     pub fn add_host(&mut self, code: Code, host: &Host, problem: impl Into<String>) {
         self.push(Finding::new(code, &host.name, problem).about(host.id));
+    }
+
+    /// Adds a fault of the data path.
+    pub fn add_fault(&mut self, fault: Fault) {
+        let code = match fault.kind {
+            FaultKind::MapEntry => Code::MapEntry,
+            FaultKind::SlowPathDown => Code::SlowPathDown,
+            FaultKind::ProgramMissing => Code::ProgramMissing,
+            FaultKind::OwnInterface => Code::OwnInterface,
+        };
+        self.add_with(fault.is_transient, code, fault.subject, fault.problem);
     }
 
     /// Adds a difference. If it `is_transient`, an ordinary start or stop of a container causes it
@@ -80,13 +93,6 @@ impl Confirmation {
 pub fn network_name(cluster: &Cluster, vni: Vni) -> String {
     let name = cluster.state(|state| Some(state.network(vni)?.name.clone()));
     name.unwrap_or_else(|| vni.to_string())
-}
-
-/// Logs a repair that has failed. The next check finds what is left.
-pub fn log_repair(what: &str, result: Result<impl Sized, impl Into<anyhow::Error>>) {
-    if let Err(error) = result {
-        tracing::warn!("can't repair {what}: {:#}", error.into());
-    }
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
 use overlay_cluster::{Cluster, MemberState};
 use overlay_core::model::{Host, HostId};
+use overlay_dataplane::{Echoes, TestResult, XdpLoss};
 
-use crate::datapath::{Echoes, TestResult, XdpLoss};
 use crate::peer::{self, AgentRequest};
 use crate::reachability::Reachability;
 use crate::underlay::echo;

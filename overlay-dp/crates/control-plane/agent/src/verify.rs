@@ -12,12 +12,12 @@ use futures_util::future::BoxFuture;
 use overlay_api::Instance;
 use overlay_api::findings::{Code, Finding};
 use overlay_cluster::Cluster;
-use overlay_core::slowpath::MdbEntry;
+use overlay_dataplane::SharedTables;
+use overlay_dataplane::slowpath::MdbEntry;
 use overlay_host::{HostEvent, LinkInfo, Netlink};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use crate::datapath::{self, SharedTables};
 use crate::local::ContainerPort;
 use crate::reconciler::{Components, ExpectedConfig, Reconciler};
 use crate::report::Report;
@@ -30,7 +30,7 @@ pub struct Snapshot {
     cluster: Cluster,
     cluster_dir: PathBuf,
     tables: SharedTables,
-    datapath: datapath::Inspector,
+    datapath: overlay_dataplane::Inspector,
     ports: ports::Inspector,
     config: ExpectedConfig,
     groups: Option<Arc<[MdbEntry]>>,
@@ -49,7 +49,7 @@ pub struct Checked {
 
 /// The objects that a check has found damaged.
 pub struct Damage {
-    datapath: datapath::Damage,
+    datapath: overlay_dataplane::Damage,
     /// The ports whose interfaces differ from their records.
     pub ports: Vec<ContainerPort>,
 }
@@ -69,7 +69,7 @@ impl Snapshot {
         report.findings.retain(Finding::is_fault);
         reconciler.check(parts, &mut report);
         Ok(Snapshot {
-            datapath: parts.datapath.inspector(&mut report)?,
+            datapath: parts.datapath.inspector()?,
             report,
             cluster: cluster.clone(),
             cluster_dir: instance.cluster_dir(),
@@ -102,8 +102,10 @@ impl Snapshot {
         multicast::check(cluster, &self.tables, self.groups.as_deref(), &mut report);
         let host = Netlink::new()?;
         let links = links(&host).await?;
+        let (faults, datapath) = self.datapath.check(&links)?;
+        faults.into_iter().for_each(|fault| report.add_fault(fault));
         let damage = Damage {
-            datapath: self.datapath.check(&links, &mut report)?,
+            datapath,
             ports: self.ports.check(&host, &links, &mut report).await?,
         };
         self.config.check(&host, &mut report).await?;

@@ -94,7 +94,8 @@ impl ClusterState {
         }
         let vni = endpoint.vni;
         let network = self.network_of(endpoint)?;
-        let is_assigned = network.is_swarm() && endpoint.assigned.is_some() && !endpoint.router;
+        let is_assigned =
+            network.has_external_ipam() && endpoint.assigned.is_some() && !endpoint.router;
 
         let mut offsets = addresses.iter().map(|ip| {
             let offset = network.offset_of(*ip).ok_or(RecordFault::Address(*ip))?;

@@ -48,7 +48,6 @@ pub use lineage::{Absorbed, Relation};
 pub use machine::{
     CaRotation, CaStep, MergeReport, NewTokens, Secrets, StateMachine, SwarmOverlap, Takeover,
 };
-pub use neighbours::MAX_MESH;
 pub use pool::{Claim, Grant};
 pub use ranges::{OffsetRange, OffsetSet};
 pub use refusal::Refusal;

@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::ClusterState;
-use crate::model::{Host, HostId, Vni};
+use crate::model::{Host, HostId, MAX_MESH, Vni};
 
 /// How many hosts on each side of a host, in the order of their ids, watch it.
 const WATCHERS: usize = 4;
-/// A network with more hosts than this is [large](ClusterState::is_large).
-pub const MAX_MESH: usize = 32;
 
 impl ClusterState {
     /// The hosts that need a connection with this one: managers, hosts with a grant in a network in

@@ -284,13 +284,13 @@ fn standing_offset(state: &ClusterState, me: HostId, vni: Vni) -> Option<u32> {
 fn is_reassigned(state: &ClusterState, me: HostId, vni: Vni, offset: u32) -> bool {
     state
         .network(vni)
-        .is_some_and(|network| network.is_swarm() && !network.is_swarm_router(offset))
+        .is_some_and(|network| network.has_external_ipam() && !network.is_swarm_router(offset))
         && state.owner(vni, offset).is_some_and(|host| host != me)
 }
 
 /// Whether a host may have addresses in reserve. Swarm may give any free address to any host.
 fn may_keep_unused(state: &ClusterState, me: HostId, vni: Vni) -> bool {
-    !others_wait(state, me, vni) && !state.network(vni).is_some_and(Network::is_swarm)
+    !others_wait(state, me, vni) && !state.network(vni).is_some_and(Network::has_external_ipam)
 }
 
 /// Whether another host waits for an address, no matter which one.

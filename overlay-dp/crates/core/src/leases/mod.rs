@@ -198,7 +198,7 @@ impl Leases {
     /// Takes any offset that is granted and unused, even a spare. For when no manager can be
     /// reached, or there are no addresses left.
     pub fn take_spare(&mut self, state: &ClusterState, me: HostId, vni: Vni) -> Option<u32> {
-        if self.outdated(state) || state.network(vni).is_some_and(Network::is_swarm) {
+        if self.outdated(state) || state.network(vni).is_some_and(Network::has_external_ipam) {
             return None;
         }
         let held = self.networks.entry(vni).or_default();
@@ -219,7 +219,7 @@ impl Leases {
         me: HostId,
         vni: Vni,
     ) -> Result<u32, LeaseError> {
-        if state.network(vni).is_some_and(Network::is_swarm) {
+        if state.network(vni).is_some_and(Network::has_external_ipam) {
             return self.take_swarm_router(state, me, vni);
         }
         let outdated = self.outdated(state);

@@ -66,7 +66,7 @@ impl SubnetAlias {
     /// A range within the subnet means containers, but a wider one includes outside clients. Clients from
     /// other networks' subnets have aliases too. Those are ambiguous, so only a denial covers them. That of a public
     /// range only does within the networks' `public_subnets`: a list of blocked ranges must not lock a load balancer out.
-    pub(crate) fn of_clients(
+    pub fn of_clients(
         range: IpNetwork,
         subnet: IpNetwork,
         denies: bool,
@@ -96,7 +96,8 @@ impl SubnetAlias {
             .collect()
     }
 
-    pub(crate) fn is_private(range: IpNetwork) -> bool {
+    /// Whether a range is within the addresses for private use.
+    pub fn is_private(range: IpNetwork) -> bool {
         match range.ip() {
             // Clouds also number their networks from the shared address space (RFC 6598).
             IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),

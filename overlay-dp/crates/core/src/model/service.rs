@@ -109,7 +109,7 @@ impl EndpointMode {
 impl Service {
     /// What DNS returns for the service's name.
     pub fn mode(&self) -> EndpointMode {
-        match self.vip.is_some() || self.swarm_vips().next().is_some() {
+        match self.vip.is_some() || self.task_vips().next().is_some() {
             true => EndpointMode::Vip,
             false => EndpointMode::Dnsrr,
         }
@@ -135,7 +135,7 @@ impl Service {
     }
 
     /// The VIPs that Swarm has assigned to it, by network.
-    pub fn swarm_vips(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
+    pub fn task_vips(&self) -> impl Iterator<Item = (Vni, IpAddr)> {
         let all = self.swarm.iter().flat_map(|it| &it.vips);
         all.map(|(vni, ip)| (*vni, *ip))
     }

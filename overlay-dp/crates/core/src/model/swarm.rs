@@ -118,6 +118,21 @@ impl Network {
         self.swarm_ids().is_some()
     }
 
+    /// Whether an orchestrator assigns its addresses. Hosts then only lease those that their containers have got.
+    pub fn has_external_ipam(&self) -> bool {
+        self.is_swarm()
+    }
+
+    /// Whether an orchestrator decides which tasks are ready, instead of the agents' health checks.
+    pub fn has_external_readiness(&self) -> bool {
+        self.is_swarm()
+    }
+
+    /// Whether hosts route its subnets, and so provide its containers' egress.
+    pub fn is_routed_by_hosts(&self) -> bool {
+        !self.is_swarm()
+    }
+
     /// The subnet that Swarm has chosen, if this network is Swarm's. It is an address space of its own,
     /// which hosts don't route, so their own addresses may be in it.
     pub fn swarm_subnet(&self) -> Option<IpNetwork> {

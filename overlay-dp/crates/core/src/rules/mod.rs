@@ -80,7 +80,8 @@ pub enum Effect {
 }
 
 impl Effect {
-    pub(crate) const fn denies(self) -> bool {
+    /// Whether it is a denial, also one in audit mode.
+    pub const fn denies(self) -> bool {
         matches!(self, Effect::Deny | Effect::AuditDeny)
     }
 

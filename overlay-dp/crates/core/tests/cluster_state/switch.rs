@@ -1,8 +1,8 @@
 //! A network that is switched to encryption.
 
-use overlay_core::cluster_state::{MAX_MESH, Takeover, Trust};
+use overlay_core::cluster_state::{Takeover, Trust};
 use overlay_core::format::Only;
-use overlay_core::model::Encryption;
+use overlay_core::model::{Encryption, MAX_MESH};
 
 use super::history::Branch;
 use super::*;

@@ -55,3 +55,29 @@ fn look_up(socket: &OwnedFd, index: u32) -> Result<Option<String>> {
         Err(error) => Err(Error::kernel("look up an interface's name", error)),
     }
 }
+
+/// The name of the interface with an index, unless it is gone or the kernel can't be asked.
+pub fn name_of(ifindex: u32) -> Option<String> {
+    ask_name(ifindex).ok()?
+}
+
+/// Whether the kernel says that no interface has both this index and this name. A process that is
+/// out of file descriptors must not take all of its interfaces for gone.
+pub fn is_gone(ifindex: u32, name: &str) -> bool {
+    ask_name(ifindex).is_ok_and(|found| found.as_deref() != Some(name))
+}
+
+fn ask_name(ifindex: u32) -> Result<Option<String>> {
+    Ok(InterfaceNames::new()?.get(ifindex)?.map(str::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interface_is_gone_if_its_index_is_unused_or_another_ones() {
+        assert!(!is_gone(1, "lo"));
+        assert!(is_gone(1, "ovp-1") && is_gone(i32::MAX as u32, "lo"));
+    }
+}

@@ -59,7 +59,7 @@ pub use echo_socket::{echo_socket, set_udp_checksums};
 pub use error::{Error, Result};
 pub use ethtool::Driver;
 pub use host::Netlink;
-pub use ifname::InterfaceNames;
+pub use ifname::{InterfaceNames, is_gone, name_of};
 pub use interface_config::{ConfigEntry, IpConfig, ip_configs};
 pub use link::{Framing, LinkInfo, XdpAttachment, XdpMode};
 pub use monitor::{HostEvent, Monitor};

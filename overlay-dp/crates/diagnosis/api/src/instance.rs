@@ -1,21 +1,9 @@
 //! Where an agent keeps its files. A host runs one agent, the instance `default`. On a machine that
 //! simulates several hosts, each in a network namespace, every agent has its own name.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use overlay_core::model::check_name;
-
-/// The directory for pins of the current map layout. Increase it with every change of
-/// `overlay_common::layout`. The agent's module `bpf::layouts` takes over from one with another
-/// layout.
-pub const LAYOUT_VERSION: &str = "v6";
-/// The subdirectory for pinned maps, in the layout's directory.
-pub const MAPS: &str = "maps";
-
-/// The directory with the pinned maps, below an agent's pin directory.
-pub fn maps_dir(pin_dir: &Path) -> PathBuf {
-    pin_dir.join(LAYOUT_VERSION).join(MAPS)
-}
 
 /// The name of an agent on this machine, and the paths derived from it.
 #[derive(Clone, Debug)]

@@ -65,6 +65,7 @@ use serde::{Deserialize, Serialize};
 pub use attachments::{Attachment, AttachmentRef};
 pub use errors::{InUse, Unavailable, Unsupported};
 pub use instance::Instance;
+pub use overlay_core::datapath::ConntrackStatus;
 pub use publish::{PortCount, PortProtocol, Protocol, Publish, split_protocol};
 pub use vteps::{ChecksumState, DataPath, LatencyInfo, PathInfo, PathKind, VtepInfo};
 
@@ -472,17 +473,6 @@ pub struct Status {
     /// All that the agent knows to be wrong without a check. The four fields above are selections of these.
     #[serde(default)]
     pub findings: Vec<findings::Finding>,
-}
-
-/// The established TCP connections that the data path tracks.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct ConntrackStatus {
-    /// How many there are, including expired ones that haven't been reclaimed yet.
-    pub established: u32,
-    /// How many the host has room for.
-    pub capacity: u32,
-    /// How many of one kind a container may have.
-    pub quota: u32,
 }
 
 /// The underlay interface.

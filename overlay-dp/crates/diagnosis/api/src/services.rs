@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 #[cfg(doc)]
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
+pub use overlay_core::datapath::Outcomes;
 use overlay_core::health::HealthCheck;
 use overlay_core::model::{Balancing, EndpointMode, Ingress, ServicePort, Vni};
 use serde::{Deserialize, Serialize};
@@ -64,17 +65,4 @@ pub struct ServiceDetail {
     pub service: ServiceInfo,
     /// Its containers, on all hosts.
     pub tasks: Vec<ContainerInfo>,
-}
-
-/// What has become of the new TCP connections to a service that one host has balanced.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outcomes {
-    /// The first task has accepted them.
-    pub accepted: u64,
-    /// Another task has accepted them.
-    pub redispatched: u64,
-    /// The client was refused.
-    pub refused: u64,
-    /// No task has answered within five seconds.
-    pub unanswered: u64,
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use overlay_api::datapath::{Datapath, OnExit};
 use overlay_common::punt::CRYPT_QUEUES;
 use overlay_core::model::Name;
-use overlay_core::slowpath::FloodLimit;
+use overlay_dataplane::slowpath::FloodLimit;
 
 use super::docker::DockerArgs;
 

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use overlay_api::{FdbAdd, FdbRemove, FdbRow};
 use overlay_core::model::Network;
-use overlay_core::tables::StaticEntry;
+use overlay_dataplane::tables::StaticEntry;
 
 use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};

@@ -27,7 +27,7 @@ pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
     let network = network_of(ctx, &service);
     let own = network.as_ref().zip(service.vip);
     let mut vips = own.map_or_else(Vec::new, |(network, offset)| network.address_at(offset));
-    let mut of_swarm = Vec::from_iter(service.swarm_vips());
+    let mut of_swarm = Vec::from_iter(service.task_vips());
     of_swarm.sort_by_key(|(vni, _)| *vni != service.vni);
     let mut other_networks = Vec::new();
     ctx.cluster.state(|state| {

@@ -19,7 +19,7 @@ impl Addresses {
     pub async fn take_floating(&self, network: &Network, ips: &[IpAddr]) -> Result<()> {
         let vni = network.vni;
         ensure!(
-            ips.is_empty() || !network.is_swarm(),
+            ips.is_empty() || !network.has_external_ipam(),
             "Docker Swarm assigns all addresses of '{}', so none can float or be reserved: use a \
              service's VIP, or a network that isn't Swarm's",
             network.name

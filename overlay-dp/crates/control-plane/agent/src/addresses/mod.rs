@@ -107,7 +107,7 @@ struct HeldAddress {
 /// Says how to get into such a network.
 pub fn refuse_swarm(network: &Network) -> Result<()> {
     ensure!(
-        !network.is_swarm(),
+        !network.has_external_ipam(),
         "Docker Swarm assigns the addresses of '{0}': use 'docker service create --network {0}', or \
          'docker run --network {0}' if it was created with --attachable",
         network.name
@@ -275,7 +275,8 @@ impl Addresses {
     async fn find(&self, request: &AddressRequest) -> Result<HeldAddress> {
         let vni = request.network.vni;
         // The lease follows in the background, and only keeps the network from being removed.
-        if let (Some(ip), None, true) = (request.ip, request.mac, request.network.is_swarm())
+        if let (Some(ip), None, true) =
+            (request.ip, request.mac, request.network.has_external_ipam())
             && let Some(offset) =
                 self.with(&mut |leases, state, me| leases.take_unleased(state, me, vni, ip))
         {

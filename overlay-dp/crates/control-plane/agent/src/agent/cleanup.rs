@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use futures_util::future::LocalBoxFuture;
 use overlay_api::{Detached, Instance};
-use overlay_bpf::{Bpf, detach_uplink_filters};
+use overlay_dataplane::bpf::{Bpf, detach_uplink_filters};
 use overlay_host::{LinkInfo, Netlink};
 
 use crate::local::LocalState;

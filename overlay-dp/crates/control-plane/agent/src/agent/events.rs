@@ -18,7 +18,17 @@ impl Agent {
         if let Event::NetworkRemoved(network) = &event {
             parts.statics().remove_network(network.vni);
         }
-        parts.datapath.on_cluster(&event);
+        match &event {
+            Event::NetworkAdded(network) => {
+                tracing::info!(network = %network.name, vni = %network.vni, subnet = %network.subnet, "network added");
+                parts.datapath.add_network(network.clone());
+            }
+            Event::NetworkRemoved(network) => {
+                tracing::info!(network = %network.name, "network removed");
+                parts.datapath.remove_network(network.vni);
+            }
+            _ => {}
+        }
         if let Event::NetworkAdded(network) = &event {
             parts.ports.fit_mtu(network, &parts.datapath).await;
         }
@@ -81,9 +91,8 @@ impl Agent {
         parts.remote.retry();
         parts.disk.fill_reserve();
         parts.domains.save_seen();
-        let running = parts
-            .datapath
-            .on_tick(parts.underlay.uplink(), parts.ports.state());
+        parts.ports.reclaim_connections(&parts.datapath);
+        let running = parts.datapath.on_tick(parts.underlay.uplink());
         let running = running.and(parts.encryption.on_tick());
         if let Err(error) = running.and(parts.dns.on_tick()) {
             self.fail(error);

@@ -23,12 +23,12 @@ pub use cleanup::clean_up_after_dead_agent;
 pub use handle::{AgentHandle, ContainerPolicies};
 use stop::Exit;
 
-use crate::datapath::TAKEOVER_POLL_INTERVAL;
 use crate::multicast;
 use crate::options::Options;
 use crate::policies::Pods;
 use crate::process::{self, Lock, Signals};
 use crate::reconciler::{Components, Reconciler};
+use overlay_dataplane::TAKEOVER_POLL_INTERVAL;
 
 /// How often next hops are confirmed, and what has failed is tried again.
 const TICK: Duration = Duration::from_secs(15);
@@ -95,9 +95,9 @@ pub fn run(options: Options, front_ends: &mut dyn FrontEnds) -> LocalBoxFuture<'
     // The box makes the compiler generate the code here, and not again in each caller's crate.
     Box::pin(async move {
         overlay_host::caps::check_privileges()?;
-        overlay_bpf::require_features()?;
+        overlay_dataplane::bpf::require_features()?;
         // This comes before the lock, so that an installer doesn't stop the older agent for this one.
-        overlay_bpf::check_takeover(&options.instance.pin_dir())?;
+        overlay_dataplane::bpf::check_takeover(&options.instance.pin_dir())?;
         let mut signals = Signals::new()?;
         let instance = options.instance.clone();
         let lock = tokio::select! {

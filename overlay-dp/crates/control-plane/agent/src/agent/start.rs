@@ -10,15 +10,15 @@ use anyhow::Result;
 use futures_util::FutureExt as _;
 use overlay_api::Instance;
 use overlay_api::datapath::OnExit;
-use overlay_bpf::{Bpf, Spis};
 use overlay_cluster::{Cluster, Event, Start};
+use overlay_dataplane::bpf::{Bpf, Spis};
+use overlay_dataplane::{Datapath, Prepared};
 use overlay_host::{HostEvent, Monitor, Netlink, Uplink};
 use overlay_kubernetes::join_secret::{self, Controller};
 use tokio::sync::mpsc;
 
 use super::{Agent, AgentHandle, Exit, FrontEnds};
 use crate::addresses::Addresses;
-use crate::datapath::{self, Datapath, Prepared};
 use crate::disk::Disk;
 use crate::dns::{Dns, InheritedSockets};
 use crate::egress::Egress;
@@ -214,7 +214,7 @@ async fn take_over(
         .is_in_kubernetes()
         .then(|| Pods::new(&store, found))
         .unzip();
-    let datapath = Datapath::engage(prepared, maps, &options, &uplink)?;
+    let datapath = Datapath::engage(prepared, maps, &uplink)?;
     let tables = Arc::clone(datapath.tables());
     tokio::spawn(hook_changes::announce(
         cluster.clone(),
@@ -334,7 +334,9 @@ async fn prepare(
     steps: &mut Steps,
 ) -> Result<Prepared> {
     service_manager::begins("loading the eBPF programs");
-    let prepared = datapath::prepare(options, host, uplink, inner_mtu).await?;
+    let prepared =
+        overlay_dataplane::prepare(options.data_plane(uplink.addr, inner_mtu), host, uplink)
+            .await?;
     steps.done("programs");
     Ok(prepared)
 }

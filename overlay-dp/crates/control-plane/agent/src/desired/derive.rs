@@ -13,7 +13,7 @@ use overlay_core::model::{
     Vni, is_same_name, overlap,
 };
 use overlay_core::policy::{PolicyDirection, PortRange};
-use overlay_core::tables::{NetPolicies, OtherNetwork};
+use overlay_dataplane::tables::{NetPolicies, OtherNetwork};
 
 use super::policies::PortPolicies;
 use super::published::{ReadyTasks, TaskSpecs};

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
-use overlay_core::tables::NetPolicies;
+use overlay_dataplane::tables::NetPolicies;
 
 pub use derive::{Backend, Inputs, Port, Router, Service, Vip, health_check, policies};
 pub use published::TaskPorts;
@@ -215,7 +215,7 @@ impl Desired {
                     let has_vip = state
                         .service(name)
                         .into_iter()
-                        .flat_map(|it| it.swarm_vips());
+                        .flat_map(|it| it.task_vips());
                     stale.swarm_vips.extend(has_vip.map(|(vni, _)| vni));
                     let before = self.services.get(name).into_iter();
                     stale.swarm_vips.extend(

@@ -9,7 +9,7 @@ use overlay_core::policy::{
     Applicable, DefaultAction, DnsRules, Policy, PolicyAction, PolicyDirection, PolicyRule,
     Selector,
 };
-use overlay_core::tables::{OtherNetwork, OwnPolicies};
+use overlay_dataplane::tables::{OtherNetwork, OwnPolicies};
 
 use crate::local::{ContainerPort, ScopedLabel};
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use overlay_core::backends::{BackendSet, State};
 use overlay_core::model::{Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
-use overlay_core::tables::{PortTask, PortTasks, PublishedAt};
+use overlay_dataplane::tables::{PortTask, PortTasks, PublishedAt};
 
 use super::{Backend, Inputs};
 use crate::local::{ContainerPort, Lookup};

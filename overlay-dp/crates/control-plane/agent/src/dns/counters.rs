@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::datapath::DnsQueue;
+use overlay_dataplane::DnsQueue;
 
 /// The resolver's counters.
 #[derive(Default)]

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
-use overlay_bpf::ResolverProgram;
 use overlay_core::model::Vni;
+use overlay_dataplane::bpf::ResolverProgram;
 use overlay_host::{Netns, NetnsRef};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;

@@ -40,10 +40,10 @@ pub use seen::SeenNames;
 use thread::DnsThread;
 pub use watch::{Resolution, Servers, Watch};
 
-use crate::datapath::DnsQueue;
 use crate::desired::{Delta, Port, Router, Service};
 use crate::local::ContainerPort;
 use crate::options::Options;
+use overlay_dataplane::DnsQueue;
 
 /// The names, and who is served with them.
 pub struct Dns {

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use overlay_core::model::Vni;
+use overlay_dataplane::{DnsQueue, count};
 use overlay_dns::{Forwarder, Names, Pool, Slot, Transport, answer_link, serve_stream};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
@@ -25,7 +26,6 @@ use super::docker::DockerResolver;
 use super::podman::Podman;
 use super::restored::Restored;
 use super::watch::Watch;
-use crate::datapath::{DnsQueue, count};
 use lookup::Lookup;
 
 /// How long after a restart other hosts may take to announce their endpoints. Until they have, no

@@ -7,16 +7,16 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::datapath::{Datapath, HookKind};
 use overlay_api::doctor::{Check, Level};
-use overlay_bpf::{Bpf, Site};
 use overlay_common::punt;
 use overlay_common::wire::VXLAN_PORT;
+use overlay_dataplane::bpf::{Bpf, Site};
+use overlay_dataplane::{PuntSocket, load_programs};
 use overlay_gso::socket::PacketSocket;
 use overlay_host::{Netlink, Netns, with_temporary_mount};
 use overlay_netfilter::conntrack::{self, Filter};
 use overlay_netfilter::nftables::{Family, Nftables, Rule, Status, Table};
 use rustix::io::Errno;
 
-use crate::datapath::{PuntSocket, load_programs};
 use crate::nft::{add, of};
 use crate::options::Options;
 
@@ -30,7 +30,7 @@ pub fn check(options: &Options) -> Vec<Check> {
         HookKind::Tcx
     };
     let try_all = || -> Result<Vec<Check>> {
-        overlay_bpf::require_features()?;
+        overlay_dataplane::bpf::require_features()?;
         let has_seccomp =
             std::fs::read_to_string("/proc/self/status")?.contains("Seccomp_filters:");
         ensure!(
@@ -67,7 +67,7 @@ async fn try_data_path(pins: &Path, hook: HookKind) -> Result<Vec<Check>> {
         Err(error) if is_unsupported(&error) => bail!(needs("create a veth pair", "VETH")),
         created => created?,
     };
-    let options = overlay_bpf::LoadOptions {
+    let options = overlay_dataplane::bpf::LoadOptions {
         has_small_maps: true,
         crypt_far: pair.far_ifindex,
         ..Default::default()

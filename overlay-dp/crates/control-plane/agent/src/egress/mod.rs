@@ -20,10 +20,10 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture, join};
 use overlay_api::findings::Code;
 use overlay_api::{Instance, Publish};
-use overlay_bpf::Redispatch;
 use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::{SubnetAlias, Vni};
+use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_kubernetes::network_policy::Container;
 use tokio::sync::oneshot;
@@ -38,13 +38,13 @@ use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;
 use routers::{RouterState, Routers};
 
-use crate::datapath::SharedTables;
 use crate::desired::{Backend, Delta, Port, Router, Service, TaskPorts};
 use crate::filters::bridge::BridgeFilters;
 use crate::filters::sandbox::SandboxFilter;
 use crate::ifnames::router_ifname;
 use crate::local::{ContainerPort, LocalState};
 use crate::report::Report;
+use overlay_dataplane::SharedTables;
 
 /// How long after a restart to wait for other hosts to announce their tasks.
 const LEARNING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -306,7 +306,7 @@ impl Egress {
                     .filter(|subnet| port.routes_family_of(subnet.ip()))
                     .collect(),
                 aliases: port.subnet_aliases.clone(),
-                has_egress: !network.is_swarm(),
+                has_egress: network.is_routed_by_hosts(),
             })
         };
         let rules = Rules {

@@ -76,8 +76,7 @@ impl ReplyRoutes {
             .cluster
             .state(|state| state.network(port.port.endpoint.vni).cloned());
         let network = network.context("that network no longer exists")?;
-        let changes = network
-            .is_swarm()
+        let changes = (!network.is_routed_by_hosts())
             .then(|| RoutingChanges::open(&inside))
             .transpose()?;
         add_routes(&self.host, &inside, &network, port).await?;
@@ -115,7 +114,7 @@ async fn add_routes(
         gateways: &Vec::from_iter(network.gateways()),
         tcp_ports: &tcp_ports,
         udp_ports: &udp_ports,
-        is_exclusive: network.is_swarm(),
+        is_exclusive: !network.is_routed_by_hosts(),
     };
     Ok(host.route_answers(&published).await?)
 }

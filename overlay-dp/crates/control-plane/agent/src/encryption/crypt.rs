@@ -21,12 +21,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result};
-use overlay_bpf::{CryptFlows, Spis};
 use overlay_cluster::PathLayer;
 use overlay_common::counters::DropReason;
 use overlay_common::fair_queue::Ticket;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
+use overlay_dataplane::bpf::{CryptFlows, Spis};
 use overlay_esp::frame::{self, Ports};
 use overlay_esp::sa::Sas;
 use overlay_gso::offload::OFFLOAD_LEN;

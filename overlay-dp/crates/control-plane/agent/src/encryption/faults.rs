@@ -2,9 +2,9 @@
 
 use overlay_cluster::Cluster;
 use overlay_core::model::{Encryption as Step, Host};
+use overlay_dataplane::SharedTables;
 
 use super::Encryption;
-use crate::datapath::SharedTables;
 use crate::reachability::PeerStatus;
 
 impl Encryption {

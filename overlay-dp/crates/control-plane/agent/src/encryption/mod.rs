@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use overlay_bpf::Spis;
 use overlay_cluster::{Cluster, Event};
 use overlay_common::counters::DropReason;
 use overlay_core::model::HostId;
+use overlay_dataplane::bpf::Spis;
 use overlay_esp::frame::Ports;
 use overlay_esp::keys::{KeyRequest, KeyResponse};
 use overlay_host::{Netlink, PuntPair};
@@ -24,10 +24,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crypt::{CryptState, CryptThreads};
 pub use keys::KeyBook;
 
-use crate::datapath::{self, SharedTables};
 use crate::options::Options;
 use crate::peer::{self, AgentRequest};
 use crate::reachability::Reachability;
+use overlay_dataplane::SharedTables;
 
 /// How long a host may take to be connected before a request to it fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,7 +91,7 @@ impl Encryption {
             workers: CryptThreads::none(Arc::clone(&shared)),
             worker_count: options
                 .crypt_workers
-                .map_or_else(datapath::crypt_queues, u32::from),
+                .map_or_else(overlay_dataplane::crypt_queues, u32::from),
             shared,
             keys,
             problem: None,
@@ -112,7 +112,7 @@ impl Encryption {
         cluster: &Cluster,
         peers: &Arc<Reachability>,
     ) -> Result<Encryption> {
-        let link = datapath::crypt_link(host, &options.instance.owner()).await?;
+        let link = overlay_dataplane::crypt_link(host, &options.instance.owner()).await?;
         let had_keys = Spis::are_left(&options.instance.pin_dir());
         let mut encryption = Encryption::new(link, options, cluster, peers)?;
         // If the pin is gone, loading the programs creates the map, and it is opened then.

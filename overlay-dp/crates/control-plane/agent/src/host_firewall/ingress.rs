@@ -112,7 +112,7 @@ pub async fn spare_ranges_in_use() -> Result<BTreeSet<IpNetwork>> {
 
 /// Where the containers of one of our networks reach the host. Swarm's tasks use Docker's bridge.
 fn routers(network: &Network) -> impl Iterator<Item = Bridge> {
-    let router = named(&router_ifname(network.vni)).filter(|_| !network.is_swarm());
+    let router = named(&router_ifname(network.vni)).filter(|_| network.is_routed_by_hosts());
     let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6.subnet);
     [network.subnet]
         .into_iter()

@@ -8,12 +8,11 @@ use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::SockaddrStorage;
 use overlay_host::uplink::is_for_containers;
-use overlay_host::{Netlink, Routed};
+use overlay_host::{Netlink, Routed, name_of};
 use overlay_netfilter::firewall::{Bridge, Entrance, Firewall, Interface, Outside};
 use tokio::task::spawn_blocking;
 
 use super::command;
-use crate::ifnames::name_of;
 
 /// Documentation addresses, whose route is the default route. Nothing is sent to them.
 pub const ANYWHERE: (Ipv4Addr, Ipv6Addr) = (

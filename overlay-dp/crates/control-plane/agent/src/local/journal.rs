@@ -5,9 +5,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use overlay_core::tables::StaticEntry;
-use overlay_storage::Journal;
-use overlay_storage::JsonFile;
+use overlay_dataplane::tables::StaticEntry;
+use overlay_storage::{Journal, JsonFile};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, ContainerPort, LocalState};

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use overlay_api::PortProtocol;
 use overlay_core::model::{MacAddr, Vni};
-use overlay_core::tables::StaticEntry;
+use overlay_dataplane::tables::StaticEntry;
 use serde::{Deserialize, Serialize};
 
 pub use journal::fuzzing;

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
 use overlay_core::model::{Endpoint, Network, Stack, SubnetAlias};
 use overlay_core::policy::Selector;
-use overlay_core::tables::PortOptions;
+use overlay_dataplane::tables::PortOptions;
 use overlay_host::Error::{NamespaceGone, NoNamespacePath, NoProcess, NotANamespace};
 use overlay_host::{Netlink, Netns, NetnsRef};
 use serde::{Deserialize, Serialize};
@@ -133,6 +133,17 @@ impl ContainerPort {
             ingress_limit: self.local.ingress_limit,
             floating: self.local.allow_ips.clone(),
             prefixes: self.local.allow_prefixes.clone(),
+        }
+    }
+
+    /// What the data plane needs to know about it.
+    pub fn in_datapath(&self) -> overlay_dataplane::Port<'_> {
+        overlay_dataplane::Port {
+            name: &self.local.port,
+            ifindex: self.ifindex(),
+            peer: &self.local.ifname,
+            endpoint: &self.endpoint,
+            options: self.options(),
         }
     }
 
@@ -341,7 +352,7 @@ pub fn gateways_for(network: &Network, endpoint: &Endpoint) -> Vec<IpAddr> {
 
 /// Why hosts have no router in a network for its containers' egress, or to reach them, if so.
 pub fn why_no_router(network: &Network) -> Option<&'static str> {
-    match (network.internal, network.is_swarm()) {
+    match (network.internal, !network.is_routed_by_hosts()) {
         (true, _) => Some("it is internal"),
         // Its containers leave through Docker's gateway bridge.
         (_, true) => Some("Swarm assigns its addresses"),

@@ -252,7 +252,7 @@ fn what_release_0_2_0_wrote_is_there_again() {
     assert_eq!(web.endpoint.aliases, ["www"]);
     assert_eq!(web.local.allow_ips[0].to_string(), "10.0.0.100");
 
-    let proof = crate::datapath::load_proof(manager.path());
+    let proof = overlay_dataplane::load_proof(manager.path());
     assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
 
     let worker = JournalFile::open(samples::copy("3c76982/h2").path())
@@ -283,7 +283,7 @@ fn what_release_0_3_0_wrote_is_there_again() {
     );
     assert_eq!(port(task).endpoint.swarm_vip, Some([10, 200, 1, 2].into()));
 
-    let proof = crate::datapath::load_proof(manager.path());
+    let proof = overlay_dataplane::load_proof(manager.path());
     assert!(format!("{proof:?}").contains("veth"), "{proof:?}");
 
     let worker = LocalState::load(samples::copy("0fd87a7e/h2").path()).unwrap();

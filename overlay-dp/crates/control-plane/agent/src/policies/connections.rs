@@ -8,16 +8,16 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_bpf::{Restricted, Tracker};
 use overlay_common::policy::{Direction, EPHEMERAL};
 use overlay_common::wire::PROTO_UDP;
 use overlay_core::model::SubnetAlias;
+use overlay_dataplane::Datapath;
+use overlay_dataplane::bpf::{Restricted, Tracker};
 use overlay_host::sockets::{self, Socket};
 use overlay_host::tcp_diag::{self, Open};
 use overlay_netfilter::conntrack::{self, Filter};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::datapath::Datapath;
 use crate::local::{ContainerPort, LocalState, open_netns};
 
 /// How often the counters of busy connections are read, to get consistent ones.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_api::NetnsSpec;
 use overlay_common::policy::Direction;
 use overlay_core::model::Network;
+use overlay_dataplane::Datapath;
 
-use crate::datapath::Datapath;
 use crate::desired::{Delta, Desired, Port};
 use crate::egress::Egress;
 use crate::filters::Filter;

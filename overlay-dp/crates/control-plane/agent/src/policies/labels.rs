@@ -7,10 +7,10 @@ use overlay_api::policies::{PolicyInfo, PolicyOwner};
 use overlay_cluster::Cluster;
 use overlay_core::model::Vni;
 use overlay_core::policy::{Policy, Selector, labels};
-use overlay_core::tables::OwnPolicies;
+use overlay_dataplane::Datapath;
+use overlay_dataplane::tables::OwnPolicies;
 
 use super::Domains;
-use crate::datapath::Datapath;
 use crate::desired::{Delta, Desired, Port};
 use crate::report::{Report, network_name};
 

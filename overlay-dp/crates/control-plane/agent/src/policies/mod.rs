@@ -18,7 +18,7 @@ use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_core::model::{Vni, is_same_name};
 use overlay_core::policy::{Policy, PolicyAction, Selector};
-use overlay_core::tables::NetPolicies;
+use overlay_dataplane::tables::NetPolicies;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -30,10 +30,10 @@ pub use interfaces::DockerInterfaces;
 pub use labels::{LabelUpdates, label_policies, label_problems, unfiltered_networks};
 pub use pods::Pods;
 
-use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{Delta, Desired, Port};
 use crate::local::LocalState;
 use crate::report::{Report, network_name};
+use overlay_dataplane::{Datapath, SharedTables};
 
 /// How long a slow disk may delay a change of policies.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);

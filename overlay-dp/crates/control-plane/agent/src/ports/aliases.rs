@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
 use overlay_core::model::{Endpoint, Network, SubnetAlias};
+use overlay_dataplane::Datapath;
 
 use super::{Attacher, Ports};
-use crate::datapath::Datapath;
 use crate::local::{ContainerPort, with_prefixes};
 
 /// The routing table for aliases. In the main table, routing daemons would export them, and programs

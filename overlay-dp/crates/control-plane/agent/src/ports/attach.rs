@@ -19,6 +19,7 @@ use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec};
 use overlay_cluster::Cluster;
 use overlay_core::model::{Endpoint, Network, Stack, check_name};
+use overlay_dataplane::SharedTables;
 use overlay_host::{Netlink, Netns, PortSpec};
 use overlay_kubernetes::PodRange;
 use overlay_kubernetes::network_policy::NetworkPolicies;
@@ -32,7 +33,6 @@ use super::names::PortNames;
 use super::veth::{host_mtu, set_offloads};
 use super::{Attach, Placement, resolv_conf};
 use crate::addresses::{AddressRequest, Addresses, AssignedAddresses};
-use crate::datapath::SharedTables;
 use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, router_ifname};
 use crate::local::{
     ContainerPort, Sandbox, Saved, check_may_publish, gateways_for, open_netns, with_prefixes,

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_api::ChecksumOffload;
+use overlay_dataplane::Datapath;
 use overlay_host::Netns;
 use overlay_host::offload::{self, Offload};
 
 use super::veth::{has_checksum_offload, set_offloads, set_port_offloads, set_queues};
 use super::{NewPort, Ports};
-use crate::datapath::Datapath;
 use crate::local::ContainerPort;
 
 /// How long the offload stays off if the last agent or the last hook had it off. By then the prober
@@ -117,7 +117,7 @@ impl Ports {
                 self.has_queues = true;
             }
         }
-        datapath.reattach_ports(&self.store);
+        datapath.reattach_ports(|ifindex| Some(self.store.port_at(ifindex)?.in_datapath()));
     }
 
     /// Gives the ports their queues when the uplink has changed to XDP. They keep them with tcx.

@@ -6,9 +6,9 @@ use std::collections::HashSet;
 use anyhow::Result;
 use overlay_core::cluster_state::{Change, ClusterState, RecordFault, StateUpdate};
 use overlay_core::model::{Endpoint, Vni};
+use overlay_dataplane::Datapath;
 
 use super::Ports;
-use crate::datapath::Datapath;
 use crate::local::copy;
 use crate::local::{self, ContainerPort, Lookup};
 

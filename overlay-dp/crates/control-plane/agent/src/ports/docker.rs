@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result};
 use overlay_api::{NetnsSpec, Publish};
 use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::{Encryption, Endpoint, TaskSpec};
+use overlay_dataplane::Datapath;
 
 use super::Ports;
-use crate::datapath::Datapath;
 use crate::local::{Bridge, ContainerPort, Labels, Lookup, Saved, open_netns};
 
 /// What Docker says about an endpoint's container.

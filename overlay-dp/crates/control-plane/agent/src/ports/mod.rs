@@ -10,6 +10,7 @@ mod mtu;
 mod names;
 mod pods;
 mod prefixes;
+mod reclaim;
 mod resolv_conf;
 mod shapers;
 mod spec;
@@ -37,11 +38,11 @@ pub use spec::{Attach, Placement};
 pub use verify::{Inspector, check_port};
 
 use crate::addresses::Addresses;
-use crate::datapath::Datapath;
 use crate::desired::{Trigger, health_check};
-use crate::ifnames::is_gone;
 use crate::local::{Change, ContainerPort, LocalState, Lookup, Saved, Store};
 use crate::options::Options;
+use overlay_dataplane::Datapath;
+use overlay_host::is_gone;
 
 /// The number of attaches that may wait for the event loop. Further ones wait to be queued.
 const QUEUE: usize = 64;
@@ -63,6 +64,7 @@ pub struct Ports {
     unannounced: Vec<Endpoint>,
     /// Whether addresses that are in use here may be leased to other hosts.
     may_have_duplicates: bool,
+    reclaimer: reclaim::Reclaimer,
 }
 
 impl Ports {
@@ -102,6 +104,7 @@ impl Ports {
             changed: BTreeSet::new(),
             unannounced: Vec::new(),
             may_have_duplicates: true,
+            reclaimer: reclaim::Reclaimer::default(),
         }
     }
 
@@ -201,7 +204,7 @@ impl Ports {
                 bail!("the container is gone");
             }
             self.correct_offloads(new, datapath)?;
-            datapath.attach_port(port)?;
+            datapath.attach_port(&port.in_datapath())?;
             Ok(self.attacher.cluster.publish(port.endpoint.clone())?)
         };
         if let Err(error) = plug() {
@@ -246,7 +249,7 @@ impl Ports {
         let before = before.map(|before| before.endpoint.clone());
         let saved = self.save(vec![Change::Port(Box::new(port.clone()))]);
         if let Some(before) = before.filter(|before| *before != port.endpoint) {
-            datapath.set_port(&port)?;
+            datapath.set_port(&port.in_datapath())?;
             let cluster = &self.attacher.cluster;
             if before.name != port.endpoint.name {
                 // The old name goes first, so that the address never belongs to two endpoints.
@@ -254,7 +257,7 @@ impl Ports {
             }
             cluster.publish(port.endpoint)?;
         } else if has_other_options {
-            datapath.set_port(&port)?;
+            datapath.set_port(&port.in_datapath())?;
         }
         Ok(saved)
     }
@@ -278,7 +281,7 @@ impl Ports {
     /// Removes all ports at once, and returns them.
     pub async fn remove_all(&mut self, datapath: &mut Datapath) -> Vec<ContainerPort> {
         let ports: Vec<ContainerPort> = self.store.ports().cloned().collect();
-        datapath.disable_ports(&ports);
+        datapath.disable_ports(ports.iter().map(ContainerPort::ifindex));
         let alive = ports.iter().filter(|port| is_alive(port));
         let alive: Vec<u32> = alive.map(ContainerPort::ifindex).collect();
         let Attacher { host, owner, .. } = &*self.attacher;
@@ -342,6 +345,13 @@ impl Ports {
         }
     }
 
+    /// Looks for dead connections if a container runs out of room for new ones.
+    pub fn reclaim_connections(&mut self, datapath: &Datapath) {
+        if let Err(error) = self.reclaimer.poll(datapath.bpf(), &self.store) {
+            tracing::warn!("can't look for dead connections: {error:#}");
+        }
+    }
+
     /// Lets the programs find the sockets behind a port.
     async fn record_namespace(&self, port: &ContainerPort, datapath: &mut Datapath) {
         match self.attacher.host.link_by_index(port.ifindex()).await {
@@ -373,7 +383,7 @@ impl Ports {
 
     /// Removes a port from the data path and the kernel.
     async fn unplug(&self, port: &ContainerPort, datapath: &mut Datapath) {
-        datapath.disable_ports(std::slice::from_ref(port));
+        datapath.disable_ports([port.ifindex()]);
         if let Err(error) = self.attacher.host.delete_link(&port.local.port).await {
             tracing::error!(port = %port.local.port, %error, "can't delete a port");
         }
@@ -382,7 +392,7 @@ impl Ports {
 
     /// Removes what is left of a port once its interface is gone.
     fn clean_up(&self, port: &ContainerPort, datapath: &mut Datapath) {
-        datapath.detach_port(port);
+        datapath.detach_port(&port.in_datapath());
         self.attacher.forget_pod(port.ifindex());
     }
 
@@ -418,8 +428,11 @@ impl Ports {
     /// Whether an endpoint has to pass its service's health check first, or wait for Swarm.
     fn is_checked(&self, endpoint: &Endpoint) -> bool {
         self.attacher.cluster.state(|state| {
-            let is_swarm = state.network(endpoint.vni).is_some_and(Network::is_swarm);
-            (is_swarm && endpoint.service.is_some()) || health_check(state, endpoint).is_some()
+            let has_external_readiness = state
+                .network(endpoint.vni)
+                .is_some_and(Network::has_external_readiness);
+            (has_external_readiness && endpoint.service.is_some())
+                || health_check(state, endpoint).is_some()
         })
     }
 }

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use overlay_core::model::Network;
+use overlay_dataplane::Datapath;
 
 use super::Ports;
-use crate::datapath::Datapath;
 use crate::local::{Change, ContainerPort};
 
 impl Ports {

@@ -3,10 +3,10 @@
 //! The plugin shapes with qdiscs, which redirected frames skip. So its rates become the port's own.
 
 use anyhow::Result;
+use overlay_dataplane::Datapath;
 use overlay_host::Netlink;
 
 use super::Ports;
-use crate::datapath::Datapath;
 use crate::local::ContainerPort;
 use crate::report::log_repair;
 

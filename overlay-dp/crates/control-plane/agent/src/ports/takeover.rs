@@ -1,9 +1,9 @@
 //! Takes over the last agent's ports, and announces their endpoints again.
 
 use anyhow::Result;
+use overlay_dataplane::Datapath;
 
 use super::{Ports, is_alive};
-use crate::datapath::Datapath;
 use crate::local::{ContainerPort, Lookup};
 
 impl Ports {
@@ -11,7 +11,7 @@ impl Ports {
     pub fn load(&self, datapath: &Datapath) {
         for port in self.store.ports().filter(|port| is_alive(port)) {
             // The takeover of the port itself reports an error.
-            let _ = datapath.set_port(port);
+            let _ = datapath.set_port(&port.in_datapath());
         }
     }
 
@@ -91,7 +91,7 @@ impl Ports {
             tracing::warn!(container = %name, "can't set its offloads: {error:#}");
         }
         self.record_namespace(&port, datapath).await;
-        if let Err(error) = datapath.attach_port(&port) {
+        if let Err(error) = datapath.attach_port(&port.in_datapath()) {
             tracing::error!(container = %name, "can't restore a container: {error:#}");
         }
         if let Err(error) = self.attacher.cluster.publish(port.endpoint.clone()) {

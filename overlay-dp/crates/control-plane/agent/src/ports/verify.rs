@@ -11,10 +11,10 @@ use overlay_cluster::Cluster;
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::leases::Surplus;
 use overlay_core::model::{Endpoint, SubnetAlias, Vni};
+use overlay_dataplane::Datapath;
 use overlay_host::{LinkInfo, Netlink, Routed};
 
 use super::{Attacher, Ports};
-use crate::datapath::Datapath;
 use crate::host_firewall::inspect::forwards_ipv4;
 use crate::ifnames::PORT_PREFIX;
 use crate::local::{ContainerPort, gateways_for, open_netns, with_prefixes};

@@ -5,12 +5,12 @@
 //! - XDP on a port forgets that a checksum is still missing, so the container must compute its own.
 
 use anyhow::Result;
+use overlay_dataplane::Datapath;
 use overlay_host::offload::{self, Offload};
 use overlay_host::xdp_features;
 
 use super::veth::has_checksum_offload;
 use super::{Attacher, Ports};
-use crate::datapath::Datapath;
 use crate::local::ContainerPort;
 
 /// The ports that one call checks, so that its cost doesn't grow with the host.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use overlay_api::DataPath;
 use overlay_core::model::{Host, MacAddr, is_path_addr, is_public};
-use overlay_core::tables::AgentState;
+use overlay_dataplane::tables::AgentState;
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::route::Route;

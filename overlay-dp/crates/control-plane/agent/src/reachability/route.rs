@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::tables::NextHop;
+use overlay_dataplane::tables::NextHop;
 
 /// The MACs of a next hop on a layer-3 interface.
 pub const NO_MAC: [u8; 6] = [0; 6];

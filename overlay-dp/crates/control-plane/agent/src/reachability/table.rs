@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_api::DataPath;
 use overlay_cluster::MemberState;
 use overlay_core::model::{Host, HostId, MacAddr, is_path_addr};
-use overlay_core::tables::{AgentState, NextHop};
+use overlay_dataplane::tables::{AgentState, NextHop};
 use overlay_esp::keys::Reachability as EspVerdict;
 
 use super::peer::Peer;

@@ -3,7 +3,7 @@
 mod world;
 
 use overlay_api::DataPath;
-use overlay_core::tables::AgentState;
+use overlay_dataplane::tables::AgentState;
 
 use super::Action::{FallBack, ResolveNeighbour, Withdraw};
 use super::*;

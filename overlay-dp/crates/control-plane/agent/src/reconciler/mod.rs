@@ -22,7 +22,6 @@ use drift::{Additions, Drift};
 pub use foreign::ExpectedConfig;
 use order::EventBarrier;
 
-use crate::datapath::Datapath;
 use crate::desired::{Deltas, Desired, Inputs, Trigger};
 use crate::disk::Disk;
 use crate::dns::Dns;
@@ -38,6 +37,7 @@ use crate::remote::Remote;
 use crate::report::Report;
 use crate::services::Services;
 use crate::underlay::Underlay;
+use overlay_dataplane::Datapath;
 
 /// The components that own this host's state.
 pub struct Components {
@@ -321,7 +321,7 @@ impl Reconciler {
     ) -> Deltas {
         let swarm_vips = |vni| {
             let tables = parts.datapath.tables().read();
-            let all = tables.swarm_vips(vni).into_iter();
+            let all = tables.task_vips(vni).into_iter();
             all.map(|(health, name, vip)| (health, name.to_owned(), vip))
                 .collect()
         };

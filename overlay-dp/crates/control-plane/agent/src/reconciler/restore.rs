@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use overlay_host::HostEvent;
+use overlay_dataplane::LINKS;
+use overlay_host::{HostEvent, name_of};
 use tokio::time::{Instant, sleep_until};
 
 use super::foreign::REMEDY;
 use super::{Components, ExpectedConfig, Reconciler};
-use crate::datapath::LINKS;
-use crate::ifnames::{name_of, router_ifname, router_vni};
+use crate::ifnames::{router_ifname, router_vni};
 
 impl Reconciler {
     /// Schedules a check of the interfaces that a change on the host concerns.

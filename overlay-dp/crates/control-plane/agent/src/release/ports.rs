@@ -5,13 +5,12 @@ use std::os::unix::net::UnixDatagram;
 
 use anyhow::{Context as _, Result};
 use overlay_api::{Instance, NetnsSpec};
-use overlay_bpf::ResolverHook;
+use overlay_dataplane::bpf::ResolverHook;
 use overlay_host::inherited::netns_cookie;
-use overlay_host::{Netlink, Netns};
+use overlay_host::{Netlink, Netns, is_gone};
 use tokio::runtime::Handle;
 
 use crate::egress::withdraw::remove_sandbox_table;
-use crate::ifnames::is_gone;
 use crate::local::{ContainerPort, LocalState, open_netns, unless_gone};
 
 /// The ports in the journal.

@@ -10,7 +10,7 @@ use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{Endpoint, MacAddr, Stack, Vni, ip_addr, placeholder};
 use overlay_core::policy::identity;
-use overlay_core::tables::MapContents;
+use overlay_dataplane::tables::MapContents;
 
 /// A service in the maps: its network's VNI, and its [`identity`].
 type ServiceKey = (u32, u32);
@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use overlay_core::model::Network;
-    use overlay_core::tables::{LocalVtep, Tables};
+    use overlay_dataplane::tables::{LocalVtep, Tables};
 
     use super::*;
     use crate::desired::tests::World;

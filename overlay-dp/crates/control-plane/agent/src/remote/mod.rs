@@ -19,7 +19,7 @@ use overlay_cluster::{Announcements, Cluster, Event};
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Endpoint, HostId, MacAddr, Vni};
-use overlay_core::tables::MapContents;
+use overlay_dataplane::tables::MapContents;
 use tokio::time::{Instant, sleep};
 
 use journal::Journal;

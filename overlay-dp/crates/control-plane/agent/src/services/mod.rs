@@ -7,15 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_api::findings::Code;
-use overlay_bpf::Redispatch;
 use overlay_core::model::{MacAddr, Vni};
-use overlay_core::tables::{PortTasks, PublishedAt, VipRow};
+use overlay_dataplane::bpf::Redispatch;
+use overlay_dataplane::tables::{PortTasks, PublishedAt, VipRow};
+use overlay_dataplane::{Datapath, SharedTables};
 
-use health::Checks;
-
-use crate::datapath::{Datapath, SharedTables};
 use crate::desired::{Delta, Desired, Port, Service, SwarmVips, Vip};
 use crate::report::Report;
+use health::Checks;
 
 /// VIPs by network, service name and MAC.
 type Vips = BTreeMap<(Vni, String, MacAddr), Vip>;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_core::model::MacAddr;
-use overlay_core::slowpath::test_frame;
+use overlay_dataplane::slowpath::test_frame;
 use overlay_gso::offload::OFFLOAD_LEN;
 use overlay_gso::socket::PacketSocket;
 use overlay_host::Netlink;

@@ -22,13 +22,13 @@ use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
 use overlay_common::wire::ip16;
 use overlay_core::model::{Endpoint, Host, MacAddr, is_path_addr};
-use overlay_core::slowpath::test_frame;
+use overlay_dataplane::slowpath::test_frame;
+use overlay_dataplane::{HookCheck, SharedTables};
 use overlay_host::Netlink;
 use rand::seq::SliceRandom as _;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use crate::datapath::{HookCheck, SharedTables};
 use crate::local::ContainerPort;
 use crate::peer::{self, AgentRequest, Exchange};
 use crate::reachability::Reachability;

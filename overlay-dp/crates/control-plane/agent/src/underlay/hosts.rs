@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use overlay_cluster::Event;
 use overlay_core::model::{Endpoint, Host, HostId, Vni};
-use overlay_core::tables::{Origin, Tables};
+use overlay_dataplane::Datapath;
+use overlay_dataplane::tables::{Origin, Tables};
 
 use super::Underlay;
-use crate::datapath::Datapath;
 
 /// How long a host may have been cut off before it is reported down.
 const DETECTION_TIME: Duration = Duration::from_secs(3);

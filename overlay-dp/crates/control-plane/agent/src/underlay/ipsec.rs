@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use overlay_core::model::is_path_addr;
+use overlay_dataplane::Datapath;
 use overlay_host::ipsec::Policies;
 
 use super::{DataPort, Underlay};
-use crate::datapath::Datapath;
 
 impl Underlay {
     /// Reads the policies. From now on, nothing leaves past them.

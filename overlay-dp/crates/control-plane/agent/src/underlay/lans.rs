@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use overlay_host::{HostEvent, Netlink};
+use overlay_host::{HostEvent, Netlink, name_of};
 
-use crate::ifnames::{ROUTER_PREFIX, name_of};
+use crate::ifnames::ROUTER_PREFIX;
 
 /// The subnets with their interfaces, except those of our routers.
 #[derive(Default)]

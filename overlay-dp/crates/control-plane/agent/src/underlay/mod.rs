@@ -24,7 +24,7 @@ use overlay_cluster::Cluster;
 use overlay_common::underlay::PathKey;
 use overlay_common::wire::ip16;
 use overlay_core::model::HostId;
-use overlay_core::tables::NextHop;
+use overlay_dataplane::tables::NextHop;
 use overlay_host::ipsec::{Policies, PolicyChanges};
 use overlay_host::{HostEvent, Netlink, Uplink};
 
@@ -37,11 +37,11 @@ use probe::{PathProbes, Prober};
 use uplink::UplinkWatch;
 pub use verify::check_cluster;
 
-use crate::datapath::{Datapath, RENEW_INTERVAL, SharedTables};
 use crate::ifnames::ROUTER_PREFIX;
 use crate::options::Options;
 use crate::reachability::{Action, Peer, Reachability};
 use crate::subnets::ClusterLans;
+use overlay_dataplane::{Datapath, RENEW_INTERVAL, SharedTables};
 
 /// What is known about the underlay.
 pub struct Underlay {

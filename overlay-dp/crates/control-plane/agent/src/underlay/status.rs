@@ -9,10 +9,10 @@ use overlay_api::{
 };
 use overlay_cluster::MemberState;
 use overlay_core::model::{Host, MacAddr};
-use overlay_core::tables::{NextHop, VtepRow};
+use overlay_dataplane::tables::{NextHop, VtepRow};
+use overlay_host::name_of;
 
 use super::Underlay;
-use crate::ifnames::name_of;
 use crate::reachability::{NO_MAC, PeerStatus, Usage};
 
 impl Underlay {

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use overlay_core::model::{Vni, is_path_addr};
+use overlay_dataplane::Datapath;
 use overlay_host::uplink::family_of;
 use overlay_host::{HostEvent, Uplink, UplinkSpec};
 
 use super::Underlay;
 use super::data_port::{DataPort, echo_socket};
 use super::uplink_record::UplinkRecorder;
-use crate::datapath::Datapath;
 use crate::options::Options;
 
 /// How long the uplink may lack our address before another one is used. The address may only have

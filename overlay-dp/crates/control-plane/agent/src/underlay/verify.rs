@@ -9,11 +9,11 @@ use overlay_api::findings::{Code, Finding};
 use overlay_cluster::{Cluster, MemberState};
 use overlay_common::wire::{Ip16, ip16};
 use overlay_core::model::{Encryption, HostId, MacAddr, Vni};
-use overlay_core::tables::Origin;
+use overlay_dataplane::SharedTables;
+use overlay_dataplane::tables::Origin;
 use overlay_host::Uplink;
 
 use super::Underlay;
-use crate::datapath::SharedTables;
 use crate::reachability::probes::FLOOR;
 use crate::report::Report;
 

@@ -1,7 +1,8 @@
 //! A network whose hosts hear of each other through a manager.
 
 use overlay_cluster::{Event, MemberState};
-use overlay_core::cluster_state::{LeaseRequest, MAX_MESH};
+use overlay_core::cluster_state::LeaseRequest;
+use overlay_core::model::MAX_MESH;
 
 use crate::common::{TestHost, down, first, join, up};
 

@@ -82,7 +82,7 @@ impl ClusterView {
             && self
                 .state
                 .network(endpoint.vni)
-                .is_some_and(|network| network.is_swarm());
+                .is_some_and(|network| network.has_external_ipam());
         let Some(key) = key(endpoint).filter(|key| is_new || all.contains_key(key)) else {
             return false;
         };

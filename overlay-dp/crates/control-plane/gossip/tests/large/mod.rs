@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::cluster_state::{Command, MAX_MESH};
-use overlay_core::model::Vni;
+use overlay_core::cluster_state::Command;
+use overlay_core::model::{MAX_MESH, Vni};
 use overlay_gossip_sim::{Link, Spec, World};
 
 use crate::{SECOND, SOON, chaos_in, milliseconds};

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use super::grants::holding_hosts;
 use super::subnets::Subnets;
 use crate::cluster_state::{
-    Change, ClusterState, FIRST_VNI, MAX_LABELS, MAX_MESH, MAX_NETWORKS, MAX_PIECES, NetworkSpec,
+    Change, ClusterState, FIRST_VNI, MAX_LABELS, MAX_NETWORKS, MAX_PIECES, NetworkSpec,
     OffsetRange, Refusal,
 };
 use crate::format::Only;
@@ -265,7 +265,7 @@ pub(super) fn switch(
     if state.is_large(vni) {
         return Err(Refusal::TooLargeToEncrypt {
             network: name.to_owned(),
-            most: MAX_MESH as u32,
+            most: crate::model::MAX_MESH as u32,
             since,
         });
     }

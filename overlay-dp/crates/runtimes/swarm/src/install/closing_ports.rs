@@ -10,7 +10,7 @@ use overlay_api::services::ServiceInfo;
 use overlay_core::model::{Ingress, Protocol, Stack};
 use overlay_core::policy::{Applicable, Policy, PolicyDirection, PolicyProtocol};
 use overlay_core::rules::{Rule, Traffic, admitted_by_all, query_for, sample_addresses};
-use overlay_core::tables::OtherNetwork;
+use overlay_dataplane::tables::OtherNetwork;
 
 use crate::dispatch::Reports;
 use crate::dispatch::nodes::Nodes;

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::select_ok;
 use overlay_core::model::HostId;
+use overlay_dataplane::SharedTables;
 use tokio::time::sleep;
 
 use super::AgentHandle;
-use crate::datapath::SharedTables;
 use crate::peer::{self, AgentRequest};
 
 /// How often the managers are asked. Swarm itself waits at least 15 s for a node.

@@ -26,13 +26,13 @@ use ipnetwork::IpNetwork;
 use overlay_api::Detached;
 use overlay_cluster::Cluster;
 use overlay_core::model::HostId;
+use overlay_dataplane::Echoes;
 use overlay_kubernetes::ApiServer;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Agent, Call, Exit};
 use crate::addresses::Addresses;
-use crate::datapath::Echoes;
 use crate::encryption::KeyBook;
 use crate::nat_traversal::RelayPort;
 use crate::options::Options;

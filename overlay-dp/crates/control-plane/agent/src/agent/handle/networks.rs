@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use ipnetwork::IpNetwork;
-use overlay_api::FdbRow;
-use overlay_api::Publish;
+use overlay_api::{FdbRow, Publish};
 use overlay_cluster::Error;
 use overlay_core::cluster_state::{NetworkSpec, Refusal, ServiceSpec};
 use overlay_core::model::{Differences, MacAddr, Network, Protocol, Service, ServicePort, Vni};
 use overlay_core::shell;
-use overlay_core::tables::StaticEntry;
+use overlay_dataplane::tables::StaticEntry;
 use tokio::time::{Instant, sleep};
 
 use super::AgentHandle;

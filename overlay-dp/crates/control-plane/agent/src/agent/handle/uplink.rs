@@ -2,15 +2,15 @@
 
 use anyhow::Result;
 use overlay_api::datapath::{HookKind, Speed, UplinkHook};
+use overlay_dataplane::{Evidence, TestResult, UplinkControl, UplinkHookRequest};
 
 use super::{Agent, AgentHandle};
-use crate::datapath::{self, Evidence, TestResult, UplinkControl, UplinkHookRequest};
 use crate::self_test;
 
 impl AgentHandle {
     /// Attaches a hook to the uplink on trial. Returns once it forwards frames.
     pub async fn start_hook_trial(&self, kind: HookKind) -> Result<UplinkHook> {
-        datapath::start_trial(self, kind).await
+        overlay_dataplane::start_trial(self, kind).await
     }
 
     /// Ends the trial. XDP stays if its measured `speed` is high enough.
@@ -25,7 +25,7 @@ impl AgentHandle {
     /// Runs the XDP watchdog until the agent stops.
     pub(in crate::agent) async fn watch_xdp(self) {
         tokio::select! {
-            () = datapath::watch_xdp(&self) => {}
+            () = overlay_dataplane::watch_xdp(&self) => {}
             () = self.calls.closed() => {}
         }
     }

@@ -11,6 +11,7 @@ use overlay_api::datapath::Hook;
 use overlay_api::findings::{Code, Finding};
 use overlay_core::backoff::Backoff;
 use overlay_core::model::is_path_addr;
+use overlay_dataplane::MISSING;
 use overlay_host::Netlink;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep};
 
 use super::ports::ports_of;
 use super::{Agent, AgentHandle};
-use crate::datapath::MISSING;
 use crate::local::{ContainerPort, Lookup};
 use crate::peer::Exchange;
 use crate::ports::check_port;

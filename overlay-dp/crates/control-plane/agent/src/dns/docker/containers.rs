@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
-use overlay_bpf::{ResolverDeadline, ResolverHook, ResolverProgram};
 use overlay_core::model::Vni;
+use overlay_dataplane::bpf::{ResolverDeadline, ResolverHook, ResolverProgram};
 use overlay_dns::{ConfirmedAnswers, OutsideAnswers, Transport};
 use overlay_host::Netns;
 use overlay_host::inherited::netns_cookie;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use overlay_bpf::ResolverDeadline;
 use overlay_common::resolver::{RENEWAL, TIMEOUT};
+use overlay_dataplane::bpf::ResolverDeadline;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;

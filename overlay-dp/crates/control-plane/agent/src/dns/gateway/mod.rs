@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_dataplane::{DnsQueue, DnsReply};
 use overlay_dns::Transport;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -15,7 +16,6 @@ use tokio::task::JoinHandle;
 
 use super::client::{Client, Scope};
 use super::resolver::{Query, Resolver, Upstream};
-use crate::datapath::{DnsQueue, DnsReply};
 use nat::Nat;
 
 /// How often a query looks whether a restarted agent has restored its port.
@@ -32,7 +32,7 @@ struct Shared {
     queue: Arc<DnsQueue>,
     /// By the ifindex of their port.
     clients: RwLock<HashMap<u32, Arc<Client>>>,
-    nat: Mutex<Nat<overlay_core::slowpath::DnsClient>>,
+    nat: Mutex<Nat<overlay_dataplane::slowpath::DnsClient>>,
 }
 
 impl Gateway {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etherparse::{EtherType, Ethernet2Header, IpNumber, Ipv4Header, NetSlice, SlicedPacket};
+use overlay_dataplane::{DnsReply, DnsRequest, count};
 use overlay_gso::offload::{Checksum, OFFLOAD_LEN, Offload};
 use overlay_gso::socket::PacketSocket;
 use overlay_host::PrivateStack;
@@ -20,7 +21,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::Shared;
-use crate::datapath::{DnsReply, DnsRequest, count};
 use crate::dns::listener::{RETRY_INTERVAL, accept, listen};
 use crate::dns::resolver::{PORT, Upstream};
 

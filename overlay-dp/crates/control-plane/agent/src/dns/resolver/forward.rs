@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use overlay_dataplane::count;
 use overlay_dns::path::Action;
 use overlay_dns::{
     ForwardOptions, ForwardResult, Question, addresses_in, completed_name, confirms_absence,
@@ -12,7 +13,6 @@ use overlay_dns::{
 use tokio::time::timeout;
 
 use super::{Query, Resolver, Upstream};
-use crate::datapath::count;
 use crate::dns::docker::{DockerResolver, SERVICE_TIMEOUT};
 use crate::dns::watch::Servers;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_dataplane::count;
 use overlay_dns::path::{Action, Docker, Facts, Own, Service, Verdict, decide};
 use overlay_dns::{
     Outcome, Question, ServiceName, Slot, Transport, aardvark, answer, confirms_absence,
 };
 
 use super::{Query, Resolver, Upstream};
-use crate::datapath::count;
 use crate::dns::docker::{LocalReply, SERVICE_TIMEOUT};
 
 /// How long Docker's resolver may take for a name in a policy, which is rarely one of its own.

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use anyhow::{Context, Result};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use overlay_api::Publish;
-use overlay_bpf::Redispatch;
 use overlay_common::wire::PROTO_TCP;
 use overlay_core::model::SubnetAlias;
 use overlay_core::policy::PortRange;
+use overlay_dataplane::bpf::Redispatch;
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 
 use super::parts::Parts;

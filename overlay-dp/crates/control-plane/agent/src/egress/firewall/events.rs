@@ -5,12 +5,13 @@ use std::future::poll_fn;
 use std::io;
 use std::task::{Context, Poll};
 
+use overlay_host::name_of;
 use overlay_netfilter::firewall::FILTER;
 use overlay_netfilter::monitor::{Change, Monitor};
 
 use super::sysctl;
 use crate::host_firewall::firewalld;
-use crate::ifnames::{ROUTER_PREFIX, name_of};
+use crate::ifnames::ROUTER_PREFIX;
 
 /// The parts of the host that have to be checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

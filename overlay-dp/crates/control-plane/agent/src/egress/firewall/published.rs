@@ -10,9 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
 use overlay_common::service::SLOTS;
-use overlay_core::maglev;
-use overlay_core::policy::DNS_PORT;
-use overlay_core::policy::PortRange;
+use overlay_core::policy::{DNS_PORT, PortRange};
+use overlay_dataplane::maglev;
 use overlay_netfilter::firewall::priority;
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
 use overlay_netfilter::nftables::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
-use overlay_bpf::Redispatch;
+use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;

@@ -14,11 +14,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use nix::net::if_::if_nametoindex;
+use overlay_host::name_of;
 use overlay_netfilter::nftables::Family;
 use serde::{Deserialize, Serialize};
 
 use super::rules::{EgressInterface, Rules};
-use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, ROUTER_PREFIX, name_of};
+use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, ROUTER_PREFIX};
 
 /// The directory of the host's settings.
 pub const ROOT: &str = "/proc/sys/net";

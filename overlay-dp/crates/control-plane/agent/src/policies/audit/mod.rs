@@ -28,10 +28,10 @@ use tokio::task::JoinHandle;
 pub use record::{AuditRecord, Records};
 
 use super::domains::Domains;
-use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
 use crate::dns::SeenNames;
 use crate::filters::audit::{BridgeFlow, BridgeFlows};
+use overlay_dataplane::Datapath;
 
 const FILE: &str = "audited.json";
 

@@ -9,7 +9,7 @@ use overlay_api::NetnsSpec;
 use overlay_api::findings::Code;
 use overlay_common::resolver::DOCKER;
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
-use overlay_core::tables::Tables;
+use overlay_dataplane::tables::Tables;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 use crate::desired::{Desired, Port};

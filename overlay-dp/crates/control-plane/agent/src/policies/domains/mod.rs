@@ -27,11 +27,11 @@ pub use check::check_queries;
 use store::Store;
 use survey::{Answers, Names, Survey};
 
-use crate::datapath::Datapath;
 use crate::desired::{Delta, Port};
 use crate::dns::{Resolution, Resolver, Servers, Watch};
 use crate::egress::Egress;
 use crate::local::{ContainerPort, LocalState};
+use overlay_dataplane::Datapath;
 
 /// The shortest time between two sweeps for expired addresses. Each reads all of conntrack.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);

@@ -8,8 +8,7 @@ use std::time::Duration;
 use overlay_api::{ChecksumState, DataPath};
 use overlay_common::echo;
 use overlay_common::wire::{IPV4_LEN, IPV6_LEN, UDP_LEN};
-use overlay_core::cluster_state::MAX_MESH;
-use overlay_core::model::is_path_addr;
+use overlay_core::model::{MAX_MESH, is_path_addr};
 
 use super::agenda::Agenda;
 use super::checksums::ChecksumProbes;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use overlay_common::echo;
 use overlay_core::model::HostId;
-use overlay_core::slowpath::EchoReply;
+use overlay_dataplane::slowpath::EchoReply;
 use overlay_host::set_udp_checksums;
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, watch};

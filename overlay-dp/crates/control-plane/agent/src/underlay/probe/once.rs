@@ -7,7 +7,8 @@ use std::time::Duration;
 use overlay_common::echo;
 use overlay_common::outer::{OuterV4, OuterV6};
 use overlay_common::wire::{ETH_LEN, VXLAN_LEN, ip16};
-use overlay_core::slowpath::EchoReply;
+use overlay_dataplane::Echoes;
+use overlay_dataplane::slowpath::EchoReply;
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
@@ -15,7 +16,6 @@ use tokio::net::UdpSocket;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::{Instant, timeout_at};
 
-use crate::datapath::Echoes;
 use crate::exchange::Attempts;
 use crate::reachability::probes::{FLOOR, headers};
 

@@ -2,7 +2,7 @@
 
 use overlay_core::cluster_state::{Command, NetworkSpec, Secrets, StateMachine};
 use overlay_core::model::{Host, HostId, INGRESS_LABEL, SWARM_LABEL};
-use overlay_core::tables::VipRow;
+use overlay_dataplane::tables::VipRow;
 use serde_json::{Value, json};
 
 use super::*;
@@ -82,7 +82,7 @@ fn ports_are_published_through_the_best_network_and_stay_there() {
     let (_, service) = chosen(&managers, "front").unwrap();
     assert!(
         service
-            .swarm_vips()
+            .task_vips()
             .eq([(service.vni, [10, 0, 0, 2].into())])
     );
     let set = Command::SwarmServiceSet(service, Default::default());

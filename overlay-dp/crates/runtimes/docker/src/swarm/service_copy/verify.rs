@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{Service, ServicePort, is_same_name};
-use overlay_core::tables::VipRow;
+use overlay_dataplane::tables::VipRow;
 
 use crate::client::SwarmService;
 

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use ipnetwork::IpNetwork;
 use nix::net::if_::if_nametoindex;
 use overlay_api::NetnsSpec;
-use overlay_bpf::IpOnlyFilter;
+use overlay_dataplane::bpf::IpOnlyFilter;
 use overlay_host::{LinkInfo, Netlink, Netns};
 use tokio::runtime::Handle;
 

@@ -1,0 +1,178 @@
+//! Reads what the programs record about [redispatch](overlay_common::redispatch), from any thread.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::Result;
+use aya::Pod;
+use aya::maps::{HashMap, IterableMap as _, MapData, MapError};
+use overlay_common::conntrack::{Key, Kind};
+use overlay_common::layout::names;
+use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, published};
+use overlay_core::datapath::Outcomes;
+use overlay_core::model::ip_addr;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::Bpf;
+use super::tracker::{self, ConntrackMaps};
+
+/// For how long a task counts as refusing, unless it accepts a connection.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
+/// For how long a handshake may still get another outcome than "unanswered". The programs' clock is coarse.
+const PENDING_MS: u32 = ANSWER_TIMEOUT_MS + 100;
+
+/// The programs' records of connections to services.
+pub struct Redispatch {
+    handshakes: HashMap<MapData, Key, Handshake>,
+    events: HashMap<MapData, u32, [i64; Event::COUNT]>,
+    refusals: HashMap<MapData, RefusalKey, u32>,
+    conntrack: ConntrackMaps,
+    /// The last count of each service's unanswered connections. The next one may miss a few.
+    unanswered: Mutex<BTreeMap<u32, u64>>,
+}
+
+/// A task's port that has refused its last connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The VNI of the task's network.
+    pub vni: u32,
+    /// The task's address and port.
+    pub at: SocketAddr,
+}
+
+impl Bpf {
+    /// Opens the records of connections to services.
+    ///
+    /// # Errors
+    /// Fails if the process has too many open files.
+    pub fn redispatch(&self) -> Result<Redispatch> {
+        Ok(Redispatch {
+            handshakes: self.object.map(names::HANDSHAKES)?.try_into()?,
+            events: self.object.map(names::OUTCOMES)?.try_into()?,
+            refusals: self.object.map(names::REFUSALS)?.try_into()?,
+            conntrack: self.maps.conntrack.try_clone()?,
+            unanswered: Mutex::default(),
+        })
+    }
+}
+
+impl Redispatch {
+    /// The outcomes of the new connections to the services with these identities.
+    ///
+    /// No program runs when a connection stays unanswered. So those are the connections that were opened,
+    /// and have neither another outcome nor a recent handshake. These are read in the order in which a
+    /// connection passes them, so none is taken for unanswered by mistake.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn outcomes(&self, services: &[u32]) -> Result<Vec<Outcomes>> {
+        let mut last = self
+            .unanswered
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let read =
+            |service: &u32| anyhow::Ok(found(self.events.get(service, 0))?.unwrap_or_default());
+        let opened = services.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let now = clock_gettime(ClockId::MonotonicCoarse);
+        let now_ms = (now.tv_sec * 1000 + now.tv_nsec / 1_000_000) as u32;
+        let handshakes = entries(&self.handshakes)?;
+        let mut pending = BTreeMap::<u32, i64>::new();
+        for (_, handshake) in handshakes.iter().flatten() {
+            let age = now_ms.wrapping_sub(handshake.began_ms) as i32;
+            *pending.entry(handshake.service).or_default() += i64::from(age < PENDING_MS as i32);
+        }
+        let (mut all, before) = (Vec::new(), std::mem::take(&mut *last));
+        for (service, opened) in services.iter().zip(opened) {
+            let events = read(service)?;
+            let [accepted, redispatched, refused] =
+                [Event::Accepted, Event::Redispatched, Event::Refused]
+                    .map(|event| events[event as usize]);
+            let known = accepted + redispatched + refused + pending.get(service).unwrap_or(&0);
+            let rest = u64::try_from(opened[Event::Opened as usize] - known).ok();
+            let rest = rest.filter(|_| handshakes.is_some());
+            let unanswered = rest.max(before.get(service).copied()).unwrap_or(0);
+            last.insert(*service, unanswered);
+            all.push(Outcomes {
+                accepted: accepted as u64,
+                redispatched: redispatched as u64,
+                refused: refused as u64,
+                unanswered,
+            });
+        }
+        Ok(all)
+    }
+
+    /// The tasks that have lately refused this host's clients.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, or the records change faster than they can be read.
+    pub fn refusals(&self) -> Result<Vec<Refusal>> {
+        let all = entries(&self.refusals)?;
+        let all = all.ok_or_else(|| anyhow::anyhow!("too many ports are refused: try again"))?;
+        let oldest = tracker::now().saturating_sub(REFUSAL_LIFETIME.as_secs() as u32);
+        let recent = all.into_iter().filter(|(_, time)| *time >= oldest);
+        let refusal = |(key, _): (RefusalKey, u32)| Refusal {
+            vni: key.vni,
+            at: SocketAddr::new(ip_addr(&key.ip), key.port as u16),
+        };
+        Ok(recent.map(refusal).collect())
+    }
+
+    /// The task that has a connection to a published port in place of `server`. `router` is the ifindex of
+    /// the host's port on the network `vni`, and the addresses are those in that network.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn moved_to(
+        &self,
+        (vni, router): (u32, u32),
+        protocol: u8,
+        (client, server): (SocketAddr, SocketAddr),
+    ) -> Result<Option<IpAddr>> {
+        let key = Key {
+            port: router,
+            kind: Kind::SERVICE,
+            flow: tracker::flow(vni, protocol, client, server),
+        };
+        let maps = &self.conntrack;
+        let settled = if key.flow.is_tcp() {
+            &maps.established
+        } else {
+            &maps.answered
+        };
+        let mut entry = found(settled.get(&key, 0))?;
+        if entry.is_none() {
+            entry = found(maps.transient.get(&key, 0))?;
+        }
+        let moved = entry.filter(|entry| published::moved_within(entry).is_some());
+        Ok(moved.map(|entry| ip_addr(&entry.peer.ip)))
+    }
+}
+
+/// The entries of a map that the programs change. The kernel starts again when the last key that was read
+/// is removed, so this gives up after reading twice the map's capacity.
+fn entries<K: Pod + Eq + std::hash::Hash, V: Pod>(
+    map: &HashMap<MapData, K, V>,
+) -> Result<Option<Vec<(K, V)>>> {
+    let limit = 2 * map.map().info()?.max_entries() as usize;
+    let (mut seen, mut all) = (HashSet::new(), Vec::new());
+    for (count, key) in map.keys().enumerate() {
+        let key = key?;
+        if count > limit {
+            return Ok(None);
+        }
+        if seen.insert(key) {
+            all.extend(found(map.get(&key, 0))?.map(|value| (key, value)));
+        }
+    }
+    Ok(Some(all))
+}
+
+fn found<V>(lookup: Result<V, MapError>) -> Result<Option<V>, MapError> {
+    match lookup {
+        Err(MapError::KeyNotFound) => Ok(None),
+        other => other.map(Some),
+    }
+}
