@@ -11,6 +11,7 @@ mod ingress;
 mod install;
 mod ipv6_option;
 mod lifetime;
+mod lookups;
 mod migration;
 mod names;
 mod parity;
