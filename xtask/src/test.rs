@@ -142,13 +142,15 @@ fn check_example() -> Result<()> {
         target_dir().join(PROGRAM),
     )));
     let printed = printed.with_context(|| format!("the example has failed: see '{commands}'"))?;
-    let has_used_both = |line: &&str| {
-        line.contains("xdp native on the port, xdp native on the uplink")
-            && line.ends_with("by AF_XDP")
-            && !line.contains(" 0 frames")
-    };
+    let lines_with = |text| printed.lines().filter(|line| line.contains(text)).count();
+    let texts = [
+        "xdp native on the port",
+        "xdp native on the uplink",
+        "frames by AF_XDP",
+        " 0 frames",
+    ];
     ensure!(
-        printed.lines().filter(has_used_both).count() == 2,
+        texts.map(lines_with) == [2, 2, 2, 0],
         "the example has printed:\n{printed}"
     );
     Ok(())
