@@ -5,14 +5,12 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use overlay_common::wire::PROTO_UDP;
-use rtnetlink::packet_core::{
-    DecodeError, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload, NetlinkSerializable, NlasIterator,
-};
+use rtnetlink::packet_core::{NLM_F_DUMP, NlasIterator};
 use rtnetlink::sys::protocols::NETLINK_XFRM;
-use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr, TokioSocket};
+use rtnetlink::sys::{AsyncSocket as _, SocketAddr, TokioSocket};
 
 use crate::host::wait_for_change;
+use crate::raw_netlink::exchange;
 use crate::{Error, Result};
 
 /// These are from linux/xfrm.h.
@@ -163,58 +161,14 @@ impl Policy {
 }
 
 fn policies() -> io::Result<Vec<Policy>> {
-    let socket = Socket::new(NETLINK_XFRM)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    let mut request = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(Message(None)));
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
-    socket.send(&bytes, 0)?;
     let mut policies = Vec::new();
-    loop {
-        let (bytes, _) = socket.recv_from_full()?;
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            let message = NetlinkMessage::<Message>::deserialize(rest).map_err(io::Error::other)?;
-            match message.payload {
-                NetlinkPayload::Done(_) => return Ok(policies),
-                NetlinkPayload::Error(error) => return Err(error.to_io()),
-                NetlinkPayload::InnerMessage(Message(policy)) => policies.extend(policy),
-                _ => {}
-            }
-            let len = (message.header.length as usize).next_multiple_of(4);
-            rest = rest.get(len..).unwrap_or_default();
-        }
-    }
-}
-
-/// The request for all policies, or one policy of the answer.
-#[derive(Debug)]
-struct Message(Option<Policy>);
-
-impl NetlinkSerializable for Message {
-    fn message_type(&self) -> u16 {
-        XFRM_MSG_GETPOLICY
-    }
-
-    fn buffer_len(&self) -> usize {
-        0
-    }
-
-    fn serialize(&self, _: &mut [u8]) {}
-}
-
-impl NetlinkDeserializable for Message {
-    type Error = DecodeError;
-
-    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> std::result::Result<Message, DecodeError> {
-        let (info, attributes) = payload
-            .split_first_chunk()
-            .ok_or_else(|| DecodeError::from("an IPsec policy that is too short"))?;
-        Ok(Message(Policy::read(info, attributes)))
-    }
+    exchange(NETLINK_XFRM, XFRM_MSG_GETPOLICY, NLM_F_DUMP, &[], |reply| {
+        let too_short = || io::Error::other("an IPsec policy that is too short");
+        let (info, attributes) = reply.split_first_chunk().ok_or_else(too_short)?;
+        policies.extend(Policy::read(info, attributes));
+        Ok(())
+    })?;
+    Ok(policies)
 }
 
 #[cfg(test)]

@@ -40,6 +40,7 @@ pub mod port;
 mod private_stack;
 pub mod punt;
 pub mod queues;
+mod raw_netlink;
 mod route_lookup;
 pub mod routes;
 mod routing_rules;

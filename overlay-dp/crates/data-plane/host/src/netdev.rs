@@ -3,14 +3,11 @@
 
 use std::io;
 
-use rtnetlink::packet_core::{
-    DecodeError, DefaultNla, Emitable, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable, Nla, NlasIterator, Parseable,
-};
+use rtnetlink::packet_core::{DefaultNla, Emitable as _, NLM_F_ACK};
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
-use rtnetlink::sys::{Socket, SocketAddr};
 
 use crate::Error;
+use crate::raw_netlink::{attribute, exchange};
 
 /// The controller, the family that resolves the names of all others (linux/genetlink.h).
 const CONTROLLER: u16 = 0x10;
@@ -46,16 +43,14 @@ pub fn xdp_features(ifindex: u32) -> crate::Result<Option<XdpFeatures>> {
 }
 
 fn ask(ifindex: u32) -> io::Result<Option<XdpFeatures>> {
-    let socket = Socket::new(NETLINK_GENERIC)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
     let name = DefaultNla::new(CTRL_ATTR_FAMILY_NAME, b"netdev\0".to_vec());
-    let family = match request(&socket, CONTROLLER, CTRL_CMD_GETFAMILY, name) {
+    let family = match request(CONTROLLER, CTRL_CMD_GETFAMILY, name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         family => number(&family?, CTRL_ATTR_FAMILY_ID)?,
     };
     let family = u16::try_from(family).map_err(io::Error::other)?;
     let device = DefaultNla::new(NETDEV_A_DEV_IFINDEX, ifindex.to_ne_bytes().to_vec());
-    let device = request(&socket, family, NETDEV_CMD_DEV_GET, device)?;
+    let device = request(family, NETDEV_CMD_DEV_GET, device)?;
     let features = number(&device, NETDEV_A_DEV_XDP_FEATURES)?;
     Ok(Some(XdpFeatures {
         redirect: features & NETDEV_XDP_ACT_REDIRECT != 0,
@@ -64,89 +59,27 @@ fn ask(ifindex: u32) -> io::Result<Option<XdpFeatures>> {
 }
 
 /// Sends a request, and returns the attributes of the reply.
-fn request(
-    socket: &Socket,
-    family: u16,
-    command: u8,
-    attribute: DefaultNla,
-) -> io::Result<Vec<DefaultNla>> {
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST;
-    let asked = Generic {
-        family,
-        command,
-        attributes: vec![attribute],
-    };
-    let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(asked));
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    socket.send(&bytes, 0)?;
-    let (bytes, _) = socket.recv_from_full()?;
-    let answer = NetlinkMessage::<Generic>::deserialize(&bytes).map_err(io::Error::other)?;
-    match answer.payload {
-        NetlinkPayload::InnerMessage(answer) => Ok(answer.attributes),
-        NetlinkPayload::Error(error) => Err(error.to_io()),
-        other => Err(io::Error::other(format!("unexpected answer: {other:?}"))),
-    }
+fn request(family: u16, command: u8, argument: DefaultNla) -> io::Result<Vec<u8>> {
+    let mut payload = vec![command, 1, 0, 0];
+    payload.resize(HEADER_LEN + argument.buffer_len(), 0);
+    argument.emit(&mut payload[HEADER_LEN..]);
+    let mut attributes = Vec::new();
+    exchange(NETLINK_GENERIC, family, NLM_F_ACK, &payload, |reply| {
+        attributes = reply.get(HEADER_LEN..).unwrap_or_default().to_vec();
+        Ok(())
+    })?;
+    Ok(attributes)
 }
 
 /// The value of an unsigned attribute of any width.
-fn number(attributes: &[DefaultNla], kind: u16) -> io::Result<u64> {
-    let found = attributes.iter().find(|attribute| attribute.kind() == kind);
-    let found =
-        found.ok_or_else(|| io::Error::other(format!("the answer lacks attribute {kind}")))?;
-    let mut value = vec![0; found.value_len()];
-    found.emit_value(&mut value);
-    match value[..] {
+fn number(attributes: &[u8], kind: u16) -> io::Result<u64> {
+    let missing = || io::Error::other(format!("the answer lacks attribute {kind}"));
+    match *attribute(attributes, kind).ok_or_else(missing)? {
         [a, b] => Ok(u16::from_ne_bytes([a, b]).into()),
         [a, b, c, d] => Ok(u32::from_ne_bytes([a, b, c, d]).into()),
         [a, b, c, d, e, f, g, h] => Ok(u64::from_ne_bytes([a, b, c, d, e, f, g, h])),
         _ => Err(io::Error::other(format!(
             "attribute {kind} is not a number"
         ))),
-    }
-}
-
-/// A generic netlink message.
-#[derive(Debug)]
-struct Generic {
-    family: u16,
-    command: u8,
-    attributes: Vec<DefaultNla>,
-}
-
-impl NetlinkSerializable for Generic {
-    fn message_type(&self) -> u16 {
-        self.family
-    }
-
-    fn buffer_len(&self) -> usize {
-        HEADER_LEN + self.attributes.as_slice().buffer_len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        let (header, attributes) = buffer.split_at_mut(HEADER_LEN);
-        header.copy_from_slice(&[self.command, 1, 0, 0]);
-        self.attributes.as_slice().emit(attributes);
-    }
-}
-
-impl NetlinkDeserializable for Generic {
-    type Error = DecodeError;
-
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Generic, DecodeError> {
-        let too_short = || DecodeError::from("a generic message without a header");
-        let ([command, ..], attributes) = payload
-            .split_first_chunk::<HEADER_LEN>()
-            .ok_or_else(too_short)?;
-        let attributes = NlasIterator::new(attributes);
-        Ok(Generic {
-            family: header.message_type,
-            command: *command,
-            attributes: attributes
-                .map(|attribute| DefaultNla::parse(&attribute?))
-                .collect::<Result<_, _>>()?,
-        })
     }
 }

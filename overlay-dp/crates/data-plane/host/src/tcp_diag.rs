@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
-};
+use rtnetlink::packet_core::NLM_F_DUMP;
+use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
+use crate::raw_netlink::{attribute, exchange};
 use crate::sockets;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -22,8 +22,7 @@ const INET_DIAG_SKV6ONLY: u16 = 11;
 /// The offsets of the queues' lengths in `struct inet_diag_msg`.
 const RQUEUE: usize = 56;
 const WQUEUE: usize = 60;
-/// The sizes of `struct nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
-const HEADER: usize = 16;
+/// The sizes of `struct inet_diag_req_v2` and `inet_diag_msg`.
 const REQUEST: usize = 56;
 const MESSAGE: usize = 72;
 /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, as a set of states.
@@ -116,48 +115,24 @@ pub fn opens() -> io::Result<HashMap<(SocketAddr, SocketAddr), Open>> {
 
 /// Parses the `struct inet_diag_msg` of each socket that is in one of these states.
 fn dump<T>(protocol: i32, states: u32, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
-    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
-    let (mut found, mut buffer) = (Vec::new(), vec![0; 1 << 15]);
+    let mut found = Vec::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
-        send(
-            &socket,
-            &request(family as u8, protocol as u8, states),
-            SendFlags::empty(),
+        let extensions = 1 << (INET_DIAG_INFO - 1);
+        let mut request = vec![family as u8, protocol as u8, extensions, 0];
+        request.extend(states.to_ne_bytes());
+        request.resize(REQUEST, 0);
+        exchange(
+            NETLINK_SOCK_DIAG,
+            SOCK_DIAG_BY_FAMILY,
+            NLM_F_DUMP,
+            &request,
+            |message| {
+                found.extend(parse(message));
+                Ok(())
+            },
         )?;
-        'dump: loop {
-            let (len, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-            let mut rest = &buffer[..len];
-            while let Some(len) = bytes(rest, 0).map(u32::from_ne_bytes) {
-                let body = rest.get(HEADER..len as usize);
-                let body = body.ok_or(io::ErrorKind::InvalidData)?;
-                if bytes(rest, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
-                    // `NLMSG_DONE` and `NLMSG_ERROR` both begin with an error number.
-                    match bytes(body, 0).map_or(0, i32::from_ne_bytes) {
-                        error @ ..0 => return Err(io::Error::from_raw_os_error(-error)),
-                        _ => break 'dump,
-                    }
-                }
-                found.extend(parse(body));
-                let next = len.next_multiple_of(4) as usize;
-                rest = rest.get(next..).unwrap_or_default();
-            }
-        }
     }
     Ok(found)
-}
-
-fn request(family: u8, protocol: u8, states: u32) -> Vec<u8> {
-    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
-    let mut request = ((HEADER + REQUEST) as u32).to_ne_bytes().to_vec();
-    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request.extend(flags.to_ne_bytes());
-    request.resize(HEADER, 0);
-    let extensions = 1 << (INET_DIAG_INFO - 1);
-    request.extend([family, protocol, extensions, 0]);
-    request.extend(states.to_ne_bytes());
-    request.resize(HEADER + REQUEST, 0);
-    request
 }
 
 /// The local and the remote address in a `struct inet_diag_msg`.
@@ -195,17 +170,6 @@ fn open(message: &[u8]) -> Option<Open> {
         0 => Some(Open::Passive),
         1 => Some(Open::Active),
         _ => None,
-    }
-}
-
-fn attribute(mut all: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let len = usize::from(u16::from_ne_bytes(bytes(all, 0)?));
-        let value = all.get(4..len)?;
-        if u16::from_ne_bytes(bytes(all, 2)?) == wanted {
-            return Some(value);
-        }
-        all = all.get(len.next_multiple_of(4)..)?;
     }
 }
 
