@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -148,13 +147,8 @@ impl Netlink {
     }
 
     pub(crate) async fn addresses_of(&self, index: u32) -> Result<Vec<(IpAddr, u8)>> {
-        let request = self.handle.address().get();
-        let found: Vec<AddressMessage> = request
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the addresses", e))?;
+        let mut found = self.address_messages().await?;
+        found.retain(|message| message.header.index == index);
         let address = |message: &AddressMessage| {
             let address = |attribute: &AddressAttribute| match attribute {
                 AddressAttribute::Address(ip) => Some(*ip),

@@ -333,16 +333,25 @@ pub(crate) fn errno(error: &rtnetlink::Error) -> Option<i32> {
     }
 }
 
-/// Treats the errnos in `harmless` as success. `doing` names the request in any other error.
+/// Turns the errnos in `expected` into `None`. `doing` names the request in any other error.
+pub(crate) fn unless_errnos<T>(
+    done: std::result::Result<T, rtnetlink::Error>,
+    expected: &[i32],
+    doing: impl Into<String>,
+) -> Result<Option<T>> {
+    match done {
+        Err(error) if errno(&error).is_some_and(|code| expected.contains(&code)) => Ok(None),
+        done => done.map(Some).map_err(|error| Error::netlink(doing, error)),
+    }
+}
+
+/// Treats the errnos in `harmless` as success.
 pub(crate) fn ignore_errnos(
     done: std::result::Result<(), rtnetlink::Error>,
     harmless: &[i32],
     doing: impl Into<String>,
 ) -> Result<()> {
-    match done {
-        Err(error) if errno(&error).is_some_and(|code| harmless.contains(&code)) => Ok(()),
-        done => done.map_err(|error| Error::netlink(doing, error)),
-    }
+    unless_errnos(done, harmless, doing).map(drop)
 }
 
 fn io_error(error: rtnetlink::Error) -> io::Error {

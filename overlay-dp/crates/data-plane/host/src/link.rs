@@ -10,7 +10,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
-use crate::error::{errno, ignore_errnos};
+use crate::error::{ignore_errnos, unless_errnos};
 use crate::host::drive;
 use crate::{Error, Netlink, Netns, Result};
 
@@ -243,15 +243,13 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn links(&self) -> Result<Vec<LinkInfo>> {
-        let messages: Vec<LinkMessage> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the interfaces", e))?;
+        let messages = self.link_messages().await?;
         Ok(messages.iter().filter_map(LinkInfo::from_message).collect())
+    }
+
+    pub(crate) async fn link_messages(&self) -> Result<Vec<LinkMessage>> {
+        let messages = self.handle.link().get().execute().try_collect().await;
+        messages.map_err(|e| Error::netlink("list the interfaces", e))
     }
 
     /// Lists the interfaces with `owner`'s mark, whatever their names, among the kinds that we
@@ -286,11 +284,9 @@ impl Netlink {
     /// Returns an error if the kernel refuses.
     pub async fn delete_link(&self, name: &str) -> Result<bool> {
         let message = LinkUnspec::new_with_name(name).build();
-        match self.handle.link().del_with_message(message).execute().await {
-            Ok(()) => Ok(true),
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(false),
-            Err(e) => Err(Error::netlink(format!("delete interface {name}"), e)),
-        }
+        let deleted = self.handle.link().del_with_message(message).execute().await;
+        let doing = format!("delete interface {name}");
+        Ok(unless_errnos(deleted, &[libc::ENODEV], doing)?.is_some())
     }
 
     /// Deletes interfaces by index; the peers of veths go with them. Missing ones are no error. The
@@ -320,11 +316,9 @@ impl Netlink {
     }
 
     pub(crate) async fn delete_index(&self, link: &LinkInfo) -> Result<bool> {
-        match self.handle.link().del(link.index).execute().await {
-            Ok(()) => Ok(true),
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(false),
-            Err(e) => Err(Error::netlink(format!("delete interface {}", link.name), e)),
-        }
+        let deleted = self.handle.link().del(link.index).execute().await;
+        let doing = format!("delete interface {}", link.name);
+        Ok(unless_errnos(deleted, &[libc::ENODEV], doing)?.is_some())
     }
 
     /// Sets an interface's MTU, in bytes.
@@ -389,6 +383,12 @@ impl Netlink {
         .await
     }
 
+    /// Creates an interface. Returns false if a name is taken.
+    pub(crate) async fn add_link(&self, message: LinkMessage, doing: String) -> Result<bool> {
+        let added = self.handle.link().add(message).execute().await;
+        Ok(unless_errnos(added, &[libc::EEXIST], doing)?.is_some())
+    }
+
     pub(crate) async fn change(
         &self,
         message: LinkMessageBuilder<LinkUnspec>,
@@ -427,11 +427,9 @@ impl Netlink {
 }
 
 async fn one_link(request: rtnetlink::LinkGetRequest, doing: String) -> Result<Option<LinkInfo>> {
-    match Box::pin(request.execute()).try_next().await {
-        Ok(message) => Ok(message.as_ref().and_then(LinkInfo::from_message)),
-        Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-        Err(e) => Err(Error::netlink(doing, e)),
-    }
+    let found = Box::pin(request.execute()).try_next().await;
+    let message = unless_errnos(found, &[libc::ENODEV], doing)?.flatten();
+    Ok(message.as_ref().and_then(LinkInfo::from_message))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use rtnetlink::packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkInfo as InfoAttribute, LinkMessage,
 };
 
-use crate::error::errno;
+use crate::error::unless_errnos;
 use crate::link::birth_mark;
 use crate::{Error, LinkInfo, Netlink, Result, sysctl};
 
@@ -36,11 +36,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn vxlan_on(&self, port: u16) -> Result<Option<String>> {
-        let links = self.handle.link().get().execute();
-        let links: Vec<LinkMessage> = links
-            .try_collect()
-            .await
-            .map_err(|e| Error::netlink("list the interfaces", e))?;
+        let links = self.link_messages().await?;
         let on_port = links.iter().filter(|link| vxlan_port(link) == Some(port));
         let mut on_port = on_port.filter_map(LinkInfo::from_message);
         Ok(on_port.find(|link| link.up).map(|link| link.name))
@@ -84,13 +80,10 @@ impl Netlink {
     ) -> Result<Option<LinkInfo>> {
         let name = name(port);
         let request = self.handle.link().get().match_name(name.clone());
-        let was_open = match Box::pin(request.execute()).try_next().await {
-            Ok(link) => link.is_some_and(|link| {
-                vxlan_info(&link).is_some_and(|info| !info.contains(&InfoVxlan::Vnifilter(true)))
-            }),
-            Err(e) if errno(&e) == Some(libc::ENODEV) => false,
-            Err(e) => return Err(Error::netlink(format!("look for {name}"), e)),
-        };
+        let found = Box::pin(request.execute()).try_next().await;
+        let link = unless_errnos(found, &[libc::ENODEV], format!("look for {name}"))?.flatten();
+        let info = link.as_ref().and_then(vxlan_info);
+        let was_open = info.is_some_and(|info| !info.contains(&InfoVxlan::Vnifilter(true)));
         if was_open != is_open {
             self.delete_owned(&name, owner).await?;
             self.add_outer_gro(port, owner, is_open).await?;
@@ -112,10 +105,8 @@ impl Netlink {
             .port(port)
             .append_extra_attribute(LinkAttribute::Group(birth_mark(owner)))
             .build();
-        match self.handle.link().add(message).execute().await {
-            Ok(()) => {}
-            Err(e) if errno(&e) == Some(libc::EEXIST) => return Err(Error::TakenOnHost(name)),
-            Err(e) => return Err(Error::netlink(format!("create {name}"), e)),
+        if !self.add_link(message, format!("create {name}")).await? {
+            return Err(Error::TakenOnHost(name));
         }
         let finish = async {
             self.mark(&name, owner).await?;

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
 
-use crate::error::{errno, ignore_errnos};
+use crate::error::{ignore_errnos, unless_errnos};
 use crate::host::drive;
 use crate::link::{birth_mark, check_ifname};
 use crate::policy_routing::of_family;
@@ -152,20 +152,17 @@ impl Netlink {
             .append_extra_attribute(LinkAttribute::Group(birth_mark(spec.owner)))
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .build();
-        let Err(error) = self.handle.link().add(message).execute().await else {
-            return Ok(());
-        };
-        if errno(&error) == Some(libc::EEXIST) {
-            if inside.link(spec.container_ifname).await?.is_some() {
-                return Err(Error::TakenInContainer(spec.container_ifname.to_owned()));
-            }
-            return Err(Error::TakenOnHost(spec.host_ifname.to_owned()));
-        }
         let doing = format!(
             "create the veth pair {} and {}",
             spec.host_ifname, spec.container_ifname
         );
-        Err(Error::netlink(doing, error))
+        if self.add_link(message, doing).await? {
+            return Ok(());
+        }
+        if inside.link(spec.container_ifname).await?.is_some() {
+            return Err(Error::TakenInContainer(spec.container_ifname.to_owned()));
+        }
+        Err(Error::TakenOnHost(spec.host_ifname.to_owned()))
     }
 
     async fn configure(&self, inside: &Netlink, spec: &PortSpec<'_>) -> Result<VethPort> {
@@ -274,14 +271,9 @@ impl Netlink {
     /// Returns false if there already is a default route.
     pub(crate) async fn add_default_route(&self, index: u32, gateway: IpAddr) -> Result<bool> {
         let message = default_route_via(gateway).output_interface(index).build();
-        match self.handle.route().add(message).execute().await {
-            Ok(()) => Ok(true),
-            Err(e) if errno(&e) == Some(libc::EEXIST) => Ok(false),
-            Err(e) => Err(Error::netlink(
-                format!("add the default route via {gateway}"),
-                e,
-            )),
-        }
+        let added = self.handle.route().add(message).execute().await;
+        let doing = format!("add the default route via {gateway}");
+        Ok(unless_errnos(added, &[libc::EEXIST], doing)?.is_some())
     }
 }
 

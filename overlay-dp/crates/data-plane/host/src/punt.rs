@@ -3,7 +3,6 @@
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
 
-use crate::error::errno;
 use crate::link::{birth_mark, check_ifname};
 use crate::{Error, LinkInfo, Netlink, Result, sysctl};
 
@@ -92,31 +91,23 @@ impl Netlink {
         queues: u32,
         owner: &str,
     ) -> Result<()> {
-        let attributes = || {
-            [
-                LinkAttribute::Group(birth_mark(owner)),
-                LinkAttribute::NumTxQueues(queues),
-                LinkAttribute::NumRxQueues(queues),
-            ]
-        };
+        let attributes = [
+            LinkAttribute::Group(birth_mark(owner)),
+            LinkAttribute::NumTxQueues(queues),
+            LinkAttribute::NumRxQueues(queues),
+        ];
         let mut peer = LinkMessageBuilder::<LinkUnspec>::new().name(far).mtu(mtu);
         let mut message = LinkVeth::new(near, far).mtu(mtu);
-        for attribute in attributes() {
+        for attribute in attributes {
             peer = peer.append_extra_attribute(attribute.clone());
             message = message.append_extra_attribute(attribute);
         }
         let message = message
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
             .build();
-        match self.handle.link().add(message).execute().await {
-            Ok(()) => {}
-            Err(e) if errno(&e) == Some(libc::EEXIST) => {
-                return Err(Error::TakenOnHost(near.to_owned()));
-            }
-            Err(e) => {
-                let doing = format!("create the veth pair {near} and {far}");
-                return Err(Error::netlink(doing, e));
-            }
+        let doing = format!("create the veth pair {near} and {far}");
+        if !self.add_link(message, doing).await? {
+            return Err(Error::TakenOnHost(near.to_owned()));
         }
         for name in [near, far] {
             if let Err(error) = self.mark(name, owner).await {

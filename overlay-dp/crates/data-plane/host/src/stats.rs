@@ -5,8 +5,9 @@ use std::collections::HashMap;
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage, Stats64};
 
+use crate::error::unless_errnos;
 use crate::link::LinkInfo;
-use crate::{Error, Netlink, Result};
+use crate::{Netlink, Result};
 
 /// An interface's counters. A super-packet counts as one packet. Whether the bytes include Ethernet
 /// headers depends on the driver: a veth counts them for received frames, and for sent frames
@@ -48,19 +49,10 @@ impl Netlink {
         }
         let answer: std::result::Result<Vec<LinkMessage>, _> =
             request.execute().try_collect().await;
-        match answer {
-            Ok(messages) => Ok(messages.first().and_then(counters)),
-            // The interface or its namespace is gone.
-            Err(error)
-                if matches!(
-                    crate::error::errno(&error),
-                    Some(libc::ENODEV | libc::EINVAL | libc::ENXIO)
-                ) =>
-            {
-                Ok(None)
-            }
-            Err(error) => Err(Error::netlink("read an interface's counters", error)),
-        }
+        // The interface or its namespace is gone.
+        let gone = [libc::ENODEV, libc::EINVAL, libc::ENXIO];
+        let messages = unless_errnos(answer, &gone, "read an interface's counters")?;
+        Ok(messages.unwrap_or_default().first().and_then(counters))
     }
 }
 
