@@ -17,13 +17,13 @@ use std::ops::RangeInclusive;
 use ipnetwork::IpNetwork;
 use libc::EEXIST;
 use rtnetlink::RuleAddRequest;
+use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
-use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
 use crate::error::ignore_errnos;
 use crate::host::drive;
-use crate::routes::{default_route_via, route_to};
+use crate::routes::{address_family, default_route_via, route_to};
 use crate::{Error, Netlink, Netns, Result};
 pub use tunnels::RoutingChanges;
 
@@ -234,13 +234,9 @@ impl Netlink {
                 }
             }
         };
-        let (family, whole) = match ipv6 {
-            false => (AddressFamily::Inet, 32),
-            true => (AddressFamily::Inet6, 128),
-        };
-        message.header.family = family;
+        message.header.family = address_family(ipv6);
         if let Some(ip) = from {
-            message.header.src_len = whole;
+            message.header.src_len = IpNetwork::from(ip).prefix();
             message.attributes.push(RuleAttribute::Source(ip));
         }
         ignore_errnos(rule.execute().await, &[EEXIST], "add a routing rule")

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use rtnetlink::packet_route::AddressFamily;
+use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use crate::error::errno;
-use crate::routes::interfaces;
+use crate::routes::{address_family, interfaces};
 use crate::{Error, Netlink, Result};
 
 /// The result of a route lookup.
@@ -49,13 +49,10 @@ impl Netlink {
 
 /// The request for the route to `to`. The `source` must be of the same address family.
 pub(crate) fn lookup_request(to: IpAddr, source: Option<IpAddr>) -> RouteMessage {
-    let (family, bits) = match to {
-        IpAddr::V4(_) => (AddressFamily::Inet, 32),
-        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-    };
+    let bits = IpNetwork::from(to).prefix();
     // `RouteMessageBuilder` sets a table, a protocol and a type, which a lookup must not have.
     let mut message = RouteMessage::default();
-    message.header.address_family = family;
+    message.header.address_family = address_family(to.is_ipv6());
     message.header.destination_prefix_length = bits;
     message.attributes = vec![RouteAttribute::Destination(to.into())];
     if let Some(ip) = source {

@@ -11,11 +11,11 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
+use rtnetlink::packet_route::rule::{RuleAction, RuleFlags, RuleMessage};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use crate::addresses::address;
-use crate::{Error, InterfaceNames, Netlink, Result};
+use crate::{Error, InterfaceNames, Netlink, Result, routing_rules};
 
 /// Routes with shorter prefixes than this count as default routes, such as the halves and quarters
 /// of the address space that a VPN sets.
@@ -148,12 +148,18 @@ pub(crate) fn default_route_via(gateway: IpAddr) -> RouteMessageBuilder<IpAddr> 
 /// Starts a route with the address family of `ip`.
 fn route_with(ip: IpAddr, attribute: RouteAttribute) -> RouteMessageBuilder<IpAddr> {
     let mut route = RouteMessageBuilder::<IpAddr>::new();
-    route.get_mut().header.address_family = match ip {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
+    route.get_mut().header.address_family = address_family(ip.is_ipv6());
     route.get_mut().attributes.push(attribute);
     route
+}
+
+/// The family of IPv6, or else of IPv4, in a message's header.
+pub(crate) fn address_family(is_ipv6: bool) -> AddressFamily {
+    if is_ipv6 {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
+    }
 }
 
 /// Whether a route is a default route, or a part of one.
@@ -213,14 +219,7 @@ fn diverted(rule: &RuleMessage) -> Option<IpNetwork> {
     let diverts = header.action == RuleAction::ToTable
         && header.table != RouteHeader::RT_TABLE_MAIN
         && !header.flags.contains(RuleFlags::Invert);
-    let to = rule
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Destination(ip) if diverts => Some(*ip),
-            _ => None,
-        });
-    IpNetwork::new(to?, header.dst_len).ok()
+    routing_rules::destination(rule).filter(|_| diverts)
 }
 
 pub(crate) fn interfaces(route: &RouteMessage) -> impl Iterator<Item = u32> {

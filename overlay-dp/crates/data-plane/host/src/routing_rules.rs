@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
 use rtnetlink::IpVersion;
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteHeader, RouteProtocol};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use crate::error::ignore_errnos;
+use crate::routes::address_family;
 use crate::{Error, Netlink, Result};
 
 /// Identifies our rules. The number is not assigned in iproute2's `rt_protos`.
@@ -66,12 +66,9 @@ impl Netlink {
 
     /// The rules of a family. A kernel without IPv6 answers with those of other families.
     pub(crate) async fn rules(&self, ipv6: bool) -> Result<Vec<RuleMessage>> {
-        let (version, family) = match ipv6 {
-            false => (IpVersion::V4, AddressFamily::Inet),
-            true => (IpVersion::V6, AddressFamily::Inet6),
-        };
+        let version = if ipv6 { IpVersion::V6 } else { IpVersion::V4 };
         let mut rules = self.rule_messages(version).await?;
-        rules.retain(|rule| rule.header.family == family);
+        rules.retain(|rule| rule.header.family == address_family(ipv6));
         Ok(rules)
     }
 
@@ -114,7 +111,7 @@ fn rules_for(subnet: IpNetwork, others: &[RuleMessage]) -> Vec<RoutingRule> {
     rules
 }
 
-fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
+pub(crate) fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
     rule.attributes
         .iter()
         .find_map(|attribute| match attribute {
@@ -148,10 +145,7 @@ fn decode(rule: &RuleMessage) -> Option<RoutingRule> {
 
 fn encode(wanted: RoutingRule) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = match wanted.subnet.is_ipv6() {
-        false => AddressFamily::Inet,
-        true => AddressFamily::Inet6,
-    };
+    rule.header.family = address_family(wanted.subnet.is_ipv6());
     rule.header.dst_len = wanted.subnet.prefix();
     rule.header.table = wanted.table;
     rule.header.action = RuleAction::ToTable;
