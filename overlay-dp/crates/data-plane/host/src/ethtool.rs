@@ -17,6 +17,7 @@ struct Value {
 }
 
 /// `struct ethtool_drvinfo` of linux/ethtool.h.
+#[derive(Default)]
 #[repr(C)]
 struct DriverInfo {
     cmd: u32,
@@ -181,13 +182,7 @@ pub struct Driver {
 pub(crate) fn driver(ifname: &str) -> io::Result<Driver> {
     let mut info = DriverInfo {
         cmd: GDRVINFO,
-        driver: [0; 32],
-        version: [0; 32],
-        fw_version: [0; 32],
-        bus_info: [0; 32],
-        erom_version: [0; 32],
-        reserved: [0; 12],
-        counts: [0; 5],
+        ..DriverInfo::default()
     };
     call(ifname, &mut info)?;
     Ok(Driver {
