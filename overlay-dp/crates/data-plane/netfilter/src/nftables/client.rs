@@ -27,12 +27,6 @@ const NFTA_CHAIN_TABLE: u16 = 1;
 /// A connection to nftables. Tables are of the `inet` family unless one is given.
 pub struct Nftables(pub(crate) Socket, Family);
 
-/// A chain as the kernel lists it.
-struct ListedChain {
-    name: String,
-    base: Option<BaseChain>,
-}
-
 impl Nftables {
     /// Opens a connection.
     ///
@@ -96,17 +90,12 @@ impl Nftables {
         if !self.is_active(self.1, name)? {
             return Ok(None);
         }
-        let mut table = Table::default();
-        let of_table = |message: &Message<'_>| {
-            attribute(message, NFTA_CHAIN_TABLE).and_then(|table| table.strip_suffix(&[0]))
-                == Some(name.as_bytes())
+        let mut table = Table {
+            chains: self.chains(name)?,
+            ..Table::default()
         };
-        for ListedChain { name, base } in self.chains(self.1, of_table)? {
-            let rules = Vec::new();
-            table.chains.insert(name, Chain { base, rules });
-        }
         let attributes = vec![RuleAttribute::Table(name.to_owned())];
-        for (chain, rule) in self.list_rules(self.1, RuleMessage { attributes })? {
+        for (chain, rule) in self.list_rules(RuleMessage { attributes })? {
             table.chains.entry(chain).or_default().rules.push(rule);
         }
         table.sets = self.sets(name)?;
@@ -115,7 +104,7 @@ impl Nftables {
             .iter_mut()
             .filter(|(_, it)| it.dynamic_size.is_none())
         {
-            let elements = self.elements(self.1, name, set_name)?;
+            let elements = self.elements(name, set_name)?;
             set.elements.extend(elements);
         }
         Ok(Some(table))
@@ -127,7 +116,7 @@ impl Nftables {
     /// Fails if the kernel refuses.
     pub fn drain(&mut self, table: &str, name: &str) -> io::Result<Vec<Value>> {
         let (empty, mut full) = (Set::new(&[], []), Set::new(&[], []));
-        full.elements.extend(self.elements(self.1, table, name)?);
+        full.elements.extend(self.elements(table, name)?);
         self.commit(empty.commands(Some(&full), (table, name), 0))?;
         Ok(full.elements.into_keys().map(Value::from).collect())
     }
@@ -145,7 +134,7 @@ impl Nftables {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn packets(&mut self, table: &str, chain: &str) -> io::Result<u64> {
-        let rules = self.list_rules(self.1, rules_of(table, chain))?;
+        let rules = self.list_rules(rules_of(table, chain))?;
         Ok(rules.iter().filter_map(|(_, rule)| rule.packets()).sum())
     }
 
@@ -200,12 +189,12 @@ impl Nftables {
     }
 
     /// All elements of a set.
-    fn elements(&mut self, family: Family, table: &str, set: &str) -> io::Result<Vec<Element>> {
+    fn elements(&mut self, table: &str, set: &str) -> io::Result<Vec<Element>> {
         let mut all = Vec::new();
         let request = NfTablesMessage::GetSetElement(elements_of(table, set));
         if_found(
             self.0
-                .dump(family, request, |list| elements_in(list, &mut all)),
+                .dump(self.1, request, |list| elements_in(list, &mut all)),
         )?;
         Ok(all)
     }
@@ -232,29 +221,26 @@ impl Nftables {
         self.0.exchange(batch, |_| Ok(()))
     }
 
-    /// Parses only the chains that are `wanted`: kube-proxy may have tens of thousands.
-    fn chains(
-        &mut self,
-        family: Family,
-        wanted: impl Fn(&Message<'_>) -> bool,
-    ) -> io::Result<Vec<ListedChain>> {
-        let mut all = Vec::new();
+    /// The chains of a table, without their rules. Others are not parsed: kube-proxy may have tens of thousands.
+    fn chains(&mut self, table: &str) -> io::Result<BTreeMap<String, Chain>> {
+        let mut all = BTreeMap::new();
         let attributes = Vec::new();
         let request = NfTablesMessage::GetChain(ChainMessage { attributes });
-        self.0.dump(family, request, |reply| {
-            if wanted(reply)
+        self.0.dump(self.1, request, |reply| {
+            let owner = attribute(reply, NFTA_CHAIN_TABLE).and_then(|name| name.strip_suffix(&[0]));
+            if owner == Some(table.as_bytes())
                 && let Some(NfTablesMessage::NewChain(chain)) = contents(reply)?
             {
-                all.push(listed_chain(chain));
+                all.extend([listed_chain(chain)]);
             }
             Ok(())
         })?;
         Ok(all)
     }
 
-    fn list_rules(&mut self, family: Family, of: RuleMessage) -> io::Result<Vec<(String, Rule)>> {
+    fn list_rules(&mut self, of: RuleMessage) -> io::Result<Vec<(String, Rule)>> {
         let mut all = Vec::new();
-        self.0.dump(family, NfTablesMessage::GetRule(of), |reply| {
+        self.0.dump(self.1, NfTablesMessage::GetRule(of), |reply| {
             if let Some(NfTablesMessage::NewRule(rule)) = contents(reply)? {
                 all.push(listed_rule(rule));
             }
@@ -296,7 +282,8 @@ fn contents(reply: &Message<'_>) -> io::Result<Option<NfTablesMessage>> {
     })
 }
 
-fn listed_chain(message: ChainMessage) -> ListedChain {
+/// A chain with its name, and without its rules.
+fn listed_chain(message: ChainMessage) -> (String, Chain) {
     let (mut name, mut is_base) = (String::new(), false);
     let mut base = BaseChain {
         kind: ChainKind::Filter,
@@ -322,10 +309,8 @@ fn listed_chain(message: ChainMessage) -> ListedChain {
             _ => {}
         }
     }
-    ListedChain {
-        name,
-        base: is_base.then_some(base),
-    }
+    let (base, rules) = (is_base.then_some(base), Vec::new());
+    (name, Chain { base, rules })
 }
 
 /// A rule with the name of its chain.
