@@ -103,15 +103,13 @@ impl Rule {
             Status::New => (CT_STATE, 8),
             Status::Dnat => (CT_STATUS, 0x20),
         };
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, key)]).has_any(bits)
+        self.load_conntrack(key).has_any(bits)
     }
 
     /// `ct status ! snat`: the connection's server sees its client's own address and port.
     pub fn keeps_source(self) -> Rule {
         const IPS_SRC_NAT: u32 = 0x10;
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, CT_STATUS)])
+        self.load_conntrack(CT_STATUS)
             .bitwise(&IPS_SRC_NAT.to_ne_bytes(), &[0; 4])
             .compare(Operator::Equal, vec![0; 4])
     }
@@ -119,8 +117,7 @@ impl Rule {
     /// `ct expiration <= TIME`
     pub fn expires_within(self, time: Duration) -> Rule {
         let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, CT_EXPIRATION)])
+        self.load_conntrack(CT_EXPIRATION)
             .in_network_order(4)
             .compare(Operator::LessThanEqual, millis.to_be_bytes().to_vec())
     }
@@ -133,23 +130,18 @@ impl Rule {
 
     /// `ct direction original`
     pub fn is_original(self) -> Rule {
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, CT_DIRECTION)])
+        self.load_conntrack(CT_DIRECTION)
             .compare(Operator::Equal, vec![0])
     }
 
     /// `ct state new,established ct direction original`: a packet from the client of a connection.
     pub fn is_from_client(self) -> Rule {
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, CT_STATE)])
-            .has_any(8 | 2)
-            .is_original()
+        self.load_conntrack(CT_STATE).has_any(8 | 2).is_original()
     }
 
     /// `ct direction reply`
     pub fn is_reply(self) -> Rule {
-        // NFTA_CT_DREG, NFTA_CT_KEY
-        self.other("ct", &[(1, 1), (2, CT_DIRECTION)])
+        self.load_conntrack(CT_DIRECTION)
             .compare(Operator::Equal, vec![1])
     }
 
@@ -265,13 +257,8 @@ impl Rule {
             // NFTA_RT_DREG, _KEY (TCPMSS)
             .other("rt", &[(1, 1), (2, 3)])
             .in_network_order(2)
-            .push(Expressions::Other {
-                expression_type: "exthdr".to_owned(),
-                // NFTA_EXTHDR_OFFSET, _LEN, _OP (TCPOPT), _SREG; then _TYPE (MSS), a single byte.
-                attributes: numbers(&[(3, 2), (4, 2), (6, 1), (7, 1)])
-                    .chain([DefaultNla::new(2, vec![2])])
-                    .collect(),
-            })
+            // NFTA_EXTHDR_OFFSET, _LEN, _OP (TCPOPT), _SREG; then _TYPE (MSS)
+            .other_with_byte("exthdr", &[(3, 2), (4, 2), (6, 1), (7, 1)], (2, 2))
     }
 
     /// `accept`
@@ -286,13 +273,8 @@ impl Rule {
 
     /// `reject`, with the ICMP error for a closed port.
     pub fn reject(self) -> Rule {
-        self.push(Expressions::Other {
-            expression_type: "reject".to_owned(),
-            // NFTA_REJECT_TYPE (ICMPX_UNREACH); then _ICMP_CODE (PORT_UNREACH), a single byte.
-            attributes: numbers(&[(1, 2)])
-                .chain([DefaultNla::new(2, vec![1])])
-                .collect(),
-        })
+        // NFTA_REJECT_TYPE (ICMPX_UNREACH); then _ICMP_CODE (PORT_UNREACH)
+        self.other_with_byte("reject", &[(1, 2)], (2, 1))
     }
 
     /// `return`
@@ -458,6 +440,15 @@ impl Rule {
         })
     }
 
+    /// Same as [`Rule::other`], with a last attribute that is a single byte.
+    fn other_with_byte(self, name: &str, attributes: &[(u16, u32)], last: (u16, u8)) -> Rule {
+        let last = DefaultNla::new(last.0, vec![last.1]);
+        self.push(Expressions::Other {
+            expression_type: name.to_owned(),
+            attributes: numbers(attributes).chain([last]).collect(),
+        })
+    }
+
     /// Loads a field into the data registers, `at` bytes from their start.
     fn load(self, field: Field, at: u32) -> Rule {
         // The kernel lists a register by its 128-bit name if it has one.
@@ -495,14 +486,14 @@ impl Rule {
         }
     }
 
+    fn load_conntrack(self, key: u32) -> Rule {
+        // NFTA_CT_DREG, NFTA_CT_KEY
+        self.other("ct", &[(1, 1), (2, key)])
+    }
+
     fn load_tuple(self, key: u32, is_reply: bool, register: u32) -> Rule {
-        // NFTA_CT_DREG, _KEY, and _DIRECTION, which is a single byte
-        let mut attributes: Vec<_> = numbers(&[(1, register), (2, key)]).collect();
-        attributes.push(DefaultNla::new(3, vec![is_reply.into()]));
-        self.push(Expressions::Other {
-            expression_type: "ct".to_owned(),
-            attributes,
-        })
+        // NFTA_CT_DREG, _KEY; then _DIRECTION
+        self.other_with_byte("ct", &[(1, register), (2, key)], (3, is_reply.into()))
     }
 
     fn load_masked(self, field: Field, mask: IpAddr) -> Rule {
