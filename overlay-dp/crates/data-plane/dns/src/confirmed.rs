@@ -14,7 +14,7 @@ use hickory_proto::rr::{RData, RecordType};
 use crate::answer::Random;
 use crate::swarm::DOCKERS_TTL;
 use crate::wire::is_truncated;
-use crate::{Names, Question, ServiceName, addresses_in, encode, find};
+use crate::{Names, Question, ServiceName, addresses_in, encode};
 
 /// The age from which a query has a confirmation renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(1);
@@ -185,8 +185,5 @@ fn encode_whole(
 }
 
 fn key(question: &Question) -> (String, RecordType) {
-    (
-        find::text(question.query.name()),
-        question.query.query_type(),
-    )
+    (question.name(), question.query.query_type())
 }

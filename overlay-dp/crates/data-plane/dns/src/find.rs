@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 use overlay_core::model::{Protocol, Vni};
 
 use super::names::{Key, Names, Vips, Zone};
+use super::question::printable_name;
 
 /// What a name stands for, if it is ours.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,7 +69,7 @@ pub(crate) fn find_in_all<'a>(
     // wait for the host's resolvers.
     if found == Found::Elsewhere
         && !zone.apex.contains('.')
-        && let Some((short, _)) = text(name).rsplit_once('.')
+        && let Some((short, _)) = printable_name(name).rsplit_once('.')
         && zones().any(|other| other.below(short).is_some())
     {
         return Some((zone, Found::Nothing));
@@ -82,7 +83,7 @@ fn find<'a>(names: &'a Names, zone: &'a Zone, name: &Name) -> Option<Found<'a>> 
         let prefix = IpNetwork::new(prefix.addr(), prefix.prefix_len()).ok()?;
         return reverse(names, zone, prefix);
     }
-    let name = text(name);
+    let name = printable_name(name);
     // Endpoints come first, since their names may have dots too.
     if let Some(found) = zone.below(&name) {
         return Some(found);
@@ -165,23 +166,4 @@ impl Zone {
     pub fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         self.network.iter().flat_map(|network| network.gateways())
     }
-}
-
-/// A name in lower case, without the trailing dot. Characters that our names can't have become `?`.
-pub(crate) fn text(name: &Name) -> String {
-    let mut text = String::with_capacity(name.len());
-    for label in name.iter() {
-        if !text.is_empty() {
-            text.push('.');
-        }
-        text.extend(label.iter().map(|byte| {
-            let ours = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            char::from(if ours {
-                byte.to_ascii_lowercase()
-            } else {
-                b'?'
-            })
-        }));
-    }
-    text
 }

@@ -237,18 +237,21 @@ impl Question {
 
 /// See [`Question::name`].
 pub(crate) fn printable_name(name: &Name) -> String {
-    let printable = |byte: &u8| {
-        if byte.is_ascii_alphanumeric() || b"-_".contains(byte) {
-            char::from(byte.to_ascii_lowercase())
-        } else {
-            '?'
+    let mut text = String::with_capacity(name.len());
+    for label in name.iter() {
+        if !text.is_empty() {
+            text.push('.');
         }
-    };
-    let labels: Vec<String> = name
-        .iter()
-        .map(|label| label.iter().map(printable).collect())
-        .collect();
-    labels.join(".")
+        text.extend(label.iter().map(|byte| {
+            let ours = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+            char::from(if ours {
+                byte.to_ascii_lowercase()
+            } else {
+                b'?'
+            })
+        }));
+    }
+    text
 }
 
 fn edns(dnssec_ok: bool, max_payload: u16) -> Edns {

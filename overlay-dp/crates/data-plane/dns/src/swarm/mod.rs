@@ -13,7 +13,7 @@ use overlay_core::backends::Health;
 use overlay_core::model::{Endpoint, HostId, SwarmService, Vni, is_same_name};
 
 use crate::names::Zone;
-use crate::{Names, Question, find};
+use crate::{Names, Question};
 
 /// The mark of the agent's own queries to Docker's resolver. Setting a mark needs a capability.
 pub const AGENT_MARK: u32 = 0x2000_0000;
@@ -135,7 +135,7 @@ impl<'a> ServiceName<'a> {
         ) {
             return None;
         }
-        let (whole, mut readings) = (find::text(question.query.name()), Vec::new());
+        let (whole, mut readings) = (question.name(), Vec::new());
         for vni in networks.iter().filter(|vni| names.is_swarm(**vni)) {
             let zone = names.zone(*vni)?;
             let short = whole
