@@ -1,23 +1,19 @@
 //! The sending end of a gossip stream, which tells what this host has.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use overlay_core::backoff::Backoff;
 use overlay_core::cluster_state::{MAX_NETWORKS, SignedUpdate, StateId, StateUpdate};
 use overlay_core::format::{Format, Only};
-use overlay_core::model::{Endpoint, HostId, Vni};
-use overlay_core::multicast::Group;
+use overlay_core::model::{HostId, Vni};
 
 use super::Fault;
 use super::reflection::Feed;
 use crate::log::{LogUpdate, cost, cost_of_change};
 use crate::swim;
 use crate::view::ClusterView;
-use crate::wire::{
-    FULL, FollowerMessage, LeaderMessage, LogEntry, Position, decode, digest, encode,
-};
+use crate::wire::{FULL, FollowerMessage, LeaderMessage, Position, decode, digest, encode};
 
 /// The delays between a follower's digests, starting over with each update. They grow because
 /// digests are most of the traffic in a large cluster.
@@ -33,29 +29,8 @@ pub fn is_valid_release(name: &str) -> bool {
     name.len() <= MAX_RELEASE && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// What is left to send of a message that may take several frames.
-enum Rest {
-    Snapshot {
-        vni: Vni,
-        at: Position,
-        first: bool,
-        settled: bool,
-        endpoints: std::vec::IntoIter<Arc<Endpoint>>,
-        groups: Option<Arc<[Group]>>,
-    },
-    Changes {
-        vni: Vni,
-        incarnation: u64,
-        next: u64,
-        changes: std::vec::IntoIter<LogEntry>,
-    },
-    Encoded {
-        encoded: Vec<u8>,
-        sent: usize,
-        /// Makes the message for a part, which may be the last one.
-        message: fn(Vec<u8>, bool) -> LeaderMessage,
-    },
-}
+/// The parts of an update, one for each frame.
+type Parts = VecDeque<LeaderMessage>;
 
 /// Leads one follower on one stream.
 pub struct Leader {
@@ -78,7 +53,8 @@ pub struct Leader {
     asked: bool,
     /// When to check that the follower has the latest cluster state.
     check_at: Option<Instant>,
-    rest: Option<Rest>,
+    /// What is left to send of the last update.
+    rest: Parts,
     digest_at: Option<Instant>,
     /// Digests since the last news.
     digests: u32,
@@ -101,7 +77,7 @@ impl Leader {
             claim: None,
             asked: false,
             check_at: None,
-            rest: None,
+            rest: Parts::new(),
             digest_at: None,
             digests: 0,
             feed: Feed::default(),
@@ -190,10 +166,12 @@ impl Leader {
 
     /// Stops sending what is left of a network's log.
     fn give_up(&mut self, vni: Vni) {
-        if let Some(Rest::Snapshot { vni: of, .. } | Rest::Changes { vni: of, .. }) = &self.rest
+        if let Some(
+            LeaderMessage::Snapshot { vni: of, .. } | LeaderMessage::Changes { vni: of, .. },
+        ) = self.rest.front()
             && *of == vni
         {
-            self.rest = None;
+            self.rest = Parts::new();
         }
     }
 
@@ -215,7 +193,8 @@ impl Leader {
             self.said_hello = true;
             return encode(self.format, &LeaderMessage::Hello(me));
         }
-        if let Some(rest) = self.rest.take() {
+        let rest = std::mem::take(&mut self.rest);
+        if !rest.is_empty() {
             return self.go_on(rest);
         }
         if let Some(news) = self.news_of_state(view, leads, since, now) {
@@ -230,15 +209,9 @@ impl Leader {
         }
         let reflected = self.feed.poll(view, now);
         if !reflected.is_empty() {
-            return self.go_on(Rest::Encoded {
-                encoded: encode(self.format, &reflected)?,
-                sent: 0,
-                message: |part, last| LeaderMessage::Reflected {
-                    part,
-                    last,
-                    since: Only,
-                },
-            });
+            let (encoded, since) = (encode(self.format, &reflected)?, Only);
+            let message = |part, last| LeaderMessage::Reflected { part, last, since };
+            return self.go_on(split_encoded(&encoded, message));
         }
         let due = self.digest_at.is_some_and(|at| at <= now);
         if self.told.is_empty() {
@@ -271,7 +244,7 @@ impl Leader {
         leads: bool,
         since: impl FnOnce(StateId) -> SignedUpdate,
         now: Instant,
-    ) -> Option<Rest> {
+    ) -> Option<Parts> {
         let own = view.state_id();
         let version = own.version;
         let needs_signature = self.asked && self.state != own;
@@ -303,11 +276,8 @@ impl Leader {
         };
         self.state = if tells { result } else { own };
         (self.asked, self.check_at) = (false, None);
-        Some(Rest::Encoded {
-            encoded: encode(self.format, &news)?,
-            sent: 0,
-            message: |part, last| LeaderMessage::ClusterState { part, last },
-        })
+        let message = |part, last| LeaderMessage::ClusterState { part, last };
+        Some(split_encoded(&encode(self.format, &news)?, message))
     }
 
     fn look_for_moves(&mut self, view: &ClusterView) {
@@ -325,122 +295,75 @@ impl Leader {
         self.seen = moves;
     }
 
-    fn news_of(&mut self, vni: Vni, view: &ClusterView) -> Option<Rest> {
+    fn news_of(&mut self, vni: Vni, view: &ClusterView) -> Option<Parts> {
         let told = self.told.get_mut(&vni)?;
         let at = view.own.position(vni);
         let have = std::mem::replace(told, at);
+        let mut parts = Parts::new();
         match view.own.since(vni, have) {
-            LogUpdate::Nothing => None,
-            LogUpdate::Changes { first, changes } => Some(Rest::Changes {
-                vni,
-                incarnation: at.incarnation,
-                next: first,
-                changes: changes.into_iter(),
-            }),
+            LogUpdate::Nothing => return None,
+            LogUpdate::Changes { mut first, changes } => {
+                for changes in split(changes, cost_of_change) {
+                    let count = changes.len() as u64;
+                    parts.push_back(LeaderMessage::Changes {
+                        vni,
+                        incarnation: at.incarnation,
+                        first,
+                        changes,
+                    });
+                    first += count;
+                }
+            }
             LogUpdate::Snapshot {
                 settled,
                 endpoints,
-                groups,
-            } => Some(Rest::Snapshot {
-                vni,
-                at,
-                first: true,
-                settled,
-                endpoints: endpoints.into_iter(),
-                groups,
-            }),
+                mut groups,
+            } => {
+                let batches = split(endpoints, |endpoint| cost(endpoint));
+                let count = batches.len();
+                for (index, endpoints) in batches.into_iter().enumerate() {
+                    parts.push_back(LeaderMessage::Snapshot {
+                        vni,
+                        at,
+                        first: index == 0,
+                        settled,
+                        endpoints,
+                        groups: groups.take(),
+                        last: index + 1 == count,
+                    });
+                }
+            }
         }
+        Some(parts)
     }
 
-    /// Returns the next frame, and keeps in `self.rest` what doesn't fit.
-    fn go_on(&mut self, rest: Rest) -> Option<Vec<u8>> {
-        let (frame, rest) = rest.frame();
-        self.rest = rest;
-        encode(self.format, &frame)
+    /// Returns the frame of the first part, and keeps the others in `self.rest`.
+    fn go_on(&mut self, parts: Parts) -> Option<Vec<u8>> {
+        self.rest = parts;
+        encode(self.format, &self.rest.pop_front()?)
     }
 }
 
-impl Rest {
-    /// Returns as much as fits in one frame, and what is left after that.
-    fn frame(self) -> (LeaderMessage, Option<Rest>) {
-        match self {
-            Rest::Snapshot {
-                vni,
-                at,
-                first,
-                settled,
-                endpoints: mut rest,
-                groups,
-            } => {
-                let endpoints = fill(&mut rest, |endpoint| cost(endpoint));
-                let last = rest.len() == 0;
-                let left = (!last).then_some(Rest::Snapshot {
-                    vni,
-                    at,
-                    first: false,
-                    settled,
-                    endpoints: rest,
-                    groups: None,
-                });
-                let part = LeaderMessage::Snapshot {
-                    vni,
-                    at,
-                    first,
-                    settled,
-                    endpoints,
-                    groups,
-                    last,
-                };
-                (part, left)
-            }
-            Rest::Changes {
-                vni,
-                incarnation,
-                next: first,
-                changes: mut rest,
-            } => {
-                let changes = fill(&mut rest, cost_of_change);
-                let left = (rest.len() > 0).then_some(Rest::Changes {
-                    vni,
-                    incarnation,
-                    next: first + changes.len() as u64,
-                    changes: rest,
-                });
-                let part = LeaderMessage::Changes {
-                    vni,
-                    incarnation,
-                    first,
-                    changes,
-                };
-                (part, left)
-            }
-            Rest::Encoded {
-                encoded,
-                sent,
-                message,
-            } => {
-                let end = encoded.len().min(sent + FULL);
-                let part = encoded[sent..end].to_vec();
-                let last = end == encoded.len();
-                let left = (!last).then_some(Rest::Encoded {
-                    encoded,
-                    sent: end,
-                    message,
-                });
-                (message(part, last), left)
-            }
+/// Splits items into batches that each fit in a frame. Without items, there is one empty batch.
+fn split<T>(items: Vec<T>, cost: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    let (mut batches, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
+    for item in items {
+        if size >= FULL {
+            batches.push(std::mem::take(&mut batch));
+            size = 0;
         }
+        size += cost(&item);
+        batch.push(item);
     }
+    batches.push(batch);
+    batches
 }
 
-/// Takes as many items as fit in a frame, but at least one.
-fn fill<T>(rest: &mut std::vec::IntoIter<T>, cost: impl Fn(&T) -> usize) -> Vec<T> {
-    let mut size = 0;
-    let fits = rest.as_slice().iter().take_while(|item| {
-        let room = size < FULL;
-        size += cost(item);
-        room
-    });
-    let count = fits.count();
-    rest.take(count).collect()
+/// Splits an encoded update. `message` makes the message for a part, which may be the last one.
+fn split_encoded(encoded: &[u8], message: impl Fn(Vec<u8>, bool) -> LeaderMessage) -> Parts {
+    let count = encoded.len().div_ceil(FULL);
+    let chunks = encoded.chunks(FULL).enumerate();
+    chunks
+        .map(|(index, chunk)| message(chunk.to_vec(), index + 1 == count))
+        .collect()
 }
