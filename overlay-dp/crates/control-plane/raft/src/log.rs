@@ -81,7 +81,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let vote = *vote;
-        let saved = self.blocking(move |file| file.set_vote(&vote)).await;
+        let saved = blocking(&self.file, move |file| file.set_vote(&vote)).await;
         Ok(saved.map_err(|error| StorageIOError::write_vote(&error))?)
     }
 
@@ -118,7 +118,7 @@ impl RaftLogStorage<Types> for Log {
                 proposal.logged.set();
             }
         }
-        match self.blocking(move |file| file.append(&rows)).await {
+        match blocking(&self.file, move |file| file.append(&rows)).await {
             Ok(()) => done.log_io_completed(Ok(())),
             Err(error) => {
                 let returned = StorageIOError::write_logs(&error);
@@ -130,13 +130,13 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn truncate(&mut self, first: LogId) -> Result<(), StorageError> {
-        let done = self.blocking(move |file| file.truncate(first.index)).await;
+        let done = blocking(&self.file, move |file| file.truncate(first.index)).await;
         Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
     }
 
     async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
         self.file.audit.purge(last.index);
-        let done = self.blocking(move |file| file.purge(&last)).await;
+        let done = blocking(&self.file, move |file| file.purge(&last)).await;
         Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
     }
 }
@@ -157,16 +157,16 @@ impl Log {
         let entries = bodies.iter().map(|body| decode(body));
         entries.map(|it| Ok(self.file.audit.attach(it?))).collect()
     }
+}
 
-    /// An fsync may take long, so it can't run on the runtime's threads.
-    async fn blocking(
-        &self,
-        write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,
-    ) -> Result<(), io::Error> {
-        let file = self.file.clone();
-        let done = tokio::task::spawn_blocking(move || write(&file)).await;
-        done.map_err(io::Error::other)?.map_err(wrap)
-    }
+/// An fsync may take long, so it can't run on the runtime's threads.
+pub(crate) async fn blocking(
+    file: &Arc<RaftFile>,
+    write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,
+) -> Result<(), io::Error> {
+    let file = file.clone();
+    let done = tokio::task::spawn_blocking(move || write(&file)).await;
+    done.map_err(io::Error::other)?.map_err(wrap)
 }
 
 fn unreadable(error: FileError) -> StorageIOError<u64> {

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::file::{FileError, RaftFile, encode};
-use crate::log::wrap;
+use crate::log::{blocking, wrap};
 use crate::outcomes::Outcomes;
 use crate::types::{
     Entry, LogId, Outcome, Snapshot, SnapshotMeta, StorageError, StoredMembership, Types,
@@ -40,17 +40,9 @@ impl Machine {
         let mut applied = Applied::default();
         if let Some(bytes) = file.snapshot().map_err(|error| error.to_string())? {
             let (meta, machine) = decode(&bytes).ok_or("its snapshot can't be read")?;
-            applied = Applied {
-                last: meta.last_log_id,
-                membership: meta.last_membership,
-                outcomes: Outcomes::after(machine.state().version()),
-                machine: Some(machine),
-            };
+            applied = Applied::of_snapshot(&meta, machine);
         }
-        let version = applied
-            .machine
-            .as_ref()
-            .map(|machine| machine.state().version());
+        let version = applied.version();
         Ok(Machine {
             file,
             applied: Arc::new(RwLock::new(applied)),
@@ -71,24 +63,14 @@ impl Machine {
         &self,
         write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), StorageError> {
-        let file = self.file.clone();
-        let stored = tokio::task::spawn_blocking(move || write(&file)).await;
-        let stored = stored
-            .map_err(std::io::Error::other)
-            .and_then(|done| done.map_err(wrap));
+        let stored = blocking(&self.file, write).await;
         Ok(stored.map_err(|error| StorageIOError::write_snapshot(None, &error))?)
     }
 
     fn announce(&self) {
-        let applied = self.applied.read();
-        let Some(version) = applied
-            .machine
-            .as_ref()
-            .map(|machine| machine.state().version())
-        else {
+        let Some(version) = self.applied.read().version() else {
             return;
         };
-        drop(applied);
         self.version.send_if_modified(|current| {
             let changed = *current != version;
             *current = version;
@@ -147,12 +129,7 @@ impl RaftStateMachine<Types> for Machine {
         let last = meta.last_log_id.unwrap_or_default();
         self.store(move |file| file.install(last, format, &bytes))
             .await?;
-        *self.applied.write() = Applied {
-            last: meta.last_log_id,
-            membership: meta.last_membership.clone(),
-            outcomes: Outcomes::after(machine.state().version()),
-            machine: Some(machine),
-        };
+        *self.applied.write() = Applied::of_snapshot(meta, machine);
         self.announce();
         Ok(())
     }
@@ -201,6 +178,24 @@ impl RaftSnapshotBuilder<Types> for Machine {
 }
 
 impl Applied {
+    fn of_snapshot(meta: &SnapshotMeta, machine: StateMachine) -> Applied {
+        Applied {
+            last: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+            outcomes: Outcomes::after(machine.state().version()),
+            machine: Some(machine),
+        }
+    }
+
+    fn version(&self) -> Option<Version> {
+        Some(self.machine.as_ref()?.state().version())
+    }
+
+    /// The epoch of the cluster state, or 0 if there is none yet.
+    pub fn epoch(&self) -> u64 {
+        self.version().map_or(0, |version| version.epoch)
+    }
+
     /// Returns `None` for a command without a state to apply it to. That is invalid, since a log
     /// begins after a snapshot.
     fn apply(&mut self, entry: Entry) -> Option<Outcome> {

@@ -121,16 +121,10 @@ impl<T: Transport> Sender<T> {
         request: &Request,
         tail: &[u8],
     ) -> Result<Response, CallError> {
-        let epoch = self
-            .applied
-            .read()
-            .machine
-            .as_ref()
-            .map(|m| m.state().version().epoch);
         let envelope = Envelope {
             from: self.me,
             store,
-            epoch: epoch.unwrap_or_default(),
+            epoch: self.applied.read().epoch(),
             leads: self.peers.leads.load(Ordering::Relaxed),
         };
         let encode = |format| encode_request(format, &envelope, request, tail);

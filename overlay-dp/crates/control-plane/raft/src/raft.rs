@@ -351,14 +351,6 @@ impl Core {
         known.then_some(HostId(leader))
     }
 
-    pub fn epoch(&self) -> u64 {
-        let applied = self.applied.read();
-        applied
-            .machine
-            .as_ref()
-            .map_or(0, |machine| machine.state().version().epoch)
-    }
-
     fn leads_by(&self, metrics: &Metrics) -> bool {
         let window = self.quorum_window().as_millis();
         let acknowledged = metrics.millis_since_quorum_ack;

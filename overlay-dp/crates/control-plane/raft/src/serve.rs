@@ -33,9 +33,10 @@ impl Core {
     }
 
     async fn answer(&self, from: HostId, request: &[u8]) -> Result<Response, Fault> {
+        let epoch = self.applied.read().epoch();
         let receiver = Receiver {
             store: self.file.store(),
-            epoch: self.epoch(),
+            epoch,
             term: self.metrics().current_term,
         };
         let (envelope, request, tail) = decode_request(from, request, &receiver)?;
