@@ -68,18 +68,6 @@ pub(crate) struct Peers {
     pub lag: Lag,
 }
 
-impl<T> Clone for Sender<T> {
-    fn clone(&self) -> Sender<T> {
-        Sender {
-            me: self.me,
-            transport: self.transport.clone(),
-            applied: self.applied.clone(),
-            peers: self.peers.clone(),
-            timings: self.timings,
-        }
-    }
-}
-
 /// [`Sender`] with any transport.
 pub(crate) trait Call: Send + Sync {
     fn call(&self, to: u64, store: StoreId, request: Request) -> Answer<'_>;
@@ -166,12 +154,12 @@ impl<T: Transport> Sender<T> {
     }
 }
 
-impl<T: Transport> RaftNetworkFactory<Types> for Sender<T> {
+impl<T: Transport> RaftNetworkFactory<Types> for Arc<Sender<T>> {
     type Network = Peer<T>;
 
     async fn new_client(&mut self, target: u64, node: &StoreId) -> Peer<T> {
         Peer {
-            sender: self.clone(),
+            sender: Arc::clone(self),
             to: target,
             store: *node,
         }
@@ -180,7 +168,7 @@ impl<T: Transport> RaftNetworkFactory<Types> for Sender<T> {
 
 /// One other manager.
 pub(crate) struct Peer<T> {
-    sender: Sender<T>,
+    sender: Arc<Sender<T>>,
     to: u64,
     store: StoreId,
 }

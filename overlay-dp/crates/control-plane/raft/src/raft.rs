@@ -134,13 +134,13 @@ impl Raft {
             problem,
         })?;
         let (applied, versions) = (machine.applied(), machine.versions());
-        let sender = Sender {
+        let sender = Arc::new(Sender {
             me,
             transport,
             applied: applied.clone(),
             peers: Arc::new(Peers::default()),
             timings,
-        };
+        });
         let peers = sender.peers.clone();
         let mut log = Log::new(file.clone());
         log.resign(me.0, &mut machine).await;
@@ -154,7 +154,7 @@ impl Raft {
             applied,
             versions,
             peers,
-            call: Arc::new(sender),
+            call: sender,
             distance: Mutex::default(),
             heard: Mutex::default(),
             last_message: Mutex::default(),
