@@ -30,23 +30,25 @@ pub(crate) fn write(machine: &StateMachine, index: u64) -> Result<Vec<u8>, Encod
     Ok(backup)
 }
 
-/// Returns the state, and the index of the last command it includes.
-pub(crate) fn read(backup: &[u8]) -> Result<(StateMachine, u64), BackupError> {
+/// The managers' state in a backup.
+///
+/// # Errors
+/// Returns an error if the backup can't be restored.
+pub fn read_backup(backup: &[u8]) -> Result<StateMachine, BackupError> {
     let rest = backup.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
     let (format, rest) = rest.split_first_chunk().ok_or(BackupError::Damaged)?;
     let format = u16::from_le_bytes(*format);
     if format::known(format).is_none() {
         return Err(BackupError::Format(format));
     }
-    let (index, rest) = rest.split_first_chunk().ok_or(BackupError::Damaged)?;
+    let (_index, rest) = rest.split_first_chunk::<8>().ok_or(BackupError::Damaged)?;
     let (found, body) = rest
         .split_first_chunk::<SUM>()
         .ok_or(BackupError::Damaged)?;
     if *found != sum(&backup[..HEAD], body) {
         return Err(BackupError::Damaged);
     }
-    let machine = decode_machine(body).ok_or(BackupError::Damaged)?;
-    Ok((machine, u64::from_le_bytes(*index)))
+    decode_machine(body).ok_or(BackupError::Damaged)
 }
 
 /// A takeover by `host` with an epoch from the clock, so that two takeovers from the same state

@@ -36,7 +36,7 @@ mod types;
 mod wire;
 
 pub use audit::{AuditRecord, Caller};
-pub use backup::{MAGIC as BACKUP_MAGIC, takeover_now};
+pub use backup::{MAGIC as BACKUP_MAGIC, read_backup, takeover_now};
 pub use error::{BackupError, OpenError, ProposeError, Unreachable};
 pub use network::Transport;
 pub use propose::RequestId;
@@ -48,14 +48,4 @@ pub use wire::{MAX_COMMAND, MAX_MESSAGE};
 /// Whether a manager has stored anything in `dir`.
 pub fn has_file(dir: &std::path::Path) -> bool {
     file::path(dir).exists()
-}
-
-/// The managers' state in a backup.
-///
-/// # Errors
-/// Returns an error if the backup can't be restored.
-pub fn read_backup(
-    backup: &[u8],
-) -> Result<overlay_core::cluster_state::StateMachine, BackupError> {
-    backup::read(backup).map(|(machine, _)| machine)
 }

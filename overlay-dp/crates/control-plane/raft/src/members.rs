@@ -124,13 +124,9 @@ impl Members {
     }
 
     fn caught_up(&self, metrics: &Metrics, id: u64) -> bool {
-        let matched = metrics
-            .replication
-            .as_ref()
-            .and_then(|all| all.get(&id).copied().flatten());
-        matched.is_some_and(|matched| {
-            matched.index + CAUGHT_UP >= metrics.last_log_index.unwrap_or_default()
-        }) && self.core.answers(HostId(id))
+        let last = metrics.last_log_index.unwrap_or_default();
+        matched(metrics, id).is_some_and(|index| index + CAUGHT_UP >= last)
+            && self.core.answers(HostId(id))
     }
 
     /// Whether a majority of `voters` can be reached. If not, a change to them could not be
@@ -156,11 +152,7 @@ impl Members {
         let mut leavers = leavers.filter(|id| !wanted.contains(id) && !voters.contains(id));
         let id = leavers.find(|id| {
             let since = *self.leaving.entry(*id).or_insert_with(Instant::now);
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|all| all.get(id)?.as_ref());
-            matched.is_some_and(|matched| matched.index >= changed) || since.elapsed() > limit
+            matched(metrics, *id).is_some_and(|index| index >= changed) || since.elapsed() > limit
         })?;
         self.leaving.remove(&id);
         Some((ChangeMembers::RemoveNodes(BTreeSet::from([id])), true))
@@ -179,4 +171,10 @@ impl Members {
         }
         None
     }
+}
+
+/// The index of the last entry that a member is known to have.
+fn matched(metrics: &Metrics, id: u64) -> Option<u64> {
+    let last = metrics.replication.as_ref()?.get(&id)?;
+    last.map(|entry| entry.index)
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::error::{CheckIsLeaderError, Fatal, RaftError};
+use openraft::error::Fatal;
 use overlay_core::cluster_state::{StateMachine, Version};
 use overlay_core::format::pack;
 use overlay_core::model::HostId;
@@ -281,23 +281,19 @@ impl Raft {
         self.tasks.lock().abort_all();
         // An error means that it has already stopped.
         let _ = self.core.raft.shutdown().await;
-        self.core.close();
+        self.core.file.close();
     }
 }
 
 impl Drop for Raft {
     fn drop(&mut self) {
         if Arc::strong_count(&self.tasks) == 1 {
-            self.core.close();
+            self.core.file.close();
         }
     }
 }
 
 impl Core {
-    fn close(&self) {
-        self.file.close();
-    }
-
     pub fn metrics(&self) -> Metrics {
         let receiver = self.raft.metrics();
         let mut metrics = receiver.borrow().clone();
@@ -400,13 +396,8 @@ impl Core {
 
     /// The same on the leader itself, once a majority has confirmed that it still leads.
     pub async fn own_read_index(&self) -> Option<u64> {
-        match self.raft.get_read_log_id().await {
-            Ok((index, _)) => Some(index.map_or(0, |id| id.index)),
-            Err(RaftError::APIError(
-                CheckIsLeaderError::ForwardToLeader(_) | CheckIsLeaderError::QuorumNotEnough(_),
-            ))
-            | Err(RaftError::Fatal(_)) => None,
-        }
+        let (last, _) = self.raft.get_read_log_id().await.ok()?;
+        Some(last.map_or(0, |id| id.index))
     }
 
     pub async fn await_applied(&self, index: u64, deadline: Instant) -> Result<(), ProposeError> {

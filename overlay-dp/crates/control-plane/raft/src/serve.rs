@@ -1,6 +1,5 @@
 //! Answers other managers' requests.
 
-use openraft::error::RaftError;
 use openraft::raft::VoteResponse;
 use overlay_core::cluster_state::StateMachine;
 use overlay_core::model::HostId;
@@ -65,7 +64,7 @@ impl Core {
                     let refused = VoteResponse::new(metrics.vote, Some(lost), false);
                     return Ok(Response::Vote(refused));
                 }
-                let response = self.raft.vote(ask).await.map_err(stopped)?;
+                let response = self.raft.vote(ask).await.map_err(|_| Fault::Stopped)?;
                 Ok(Response::Vote(response))
             }
             Request::Snapshot {
@@ -191,8 +190,4 @@ impl Core {
             received: total,
         })
     }
-}
-
-fn stopped(_: RaftError<u64>) -> Fault {
-    Fault::Stopped
 }
