@@ -11,9 +11,10 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::transport::framing::{StreamError, receive, receive_within, send};
+use crate::transport::REQUEST_TIMEOUT;
+use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::request::call;
 use crate::transport::stream_kind::AGENT_REQUEST;
-use crate::transport::{self, REQUEST_TIMEOUT};
 
 /// Maximum size of a request, in bytes.
 const MAX_REQUEST: usize = 64 << 10;
@@ -111,10 +112,6 @@ impl AgentRequests {
 
 /// Sends a request on a new stream, and returns the response.
 pub(super) async fn exchange(connection: &Connection, body: &[u8]) -> Result<Vec<u8>, StreamError> {
-    let (mut out, mut recv) = connection.open_bi().await?;
-    let format = transport::format(connection);
-    out.write_all(&[AGENT_REQUEST]).await?;
-    send(&mut out, format, &body, MAX_REQUEST).await?;
-    let _ = out.finish();
-    receive(&mut recv, format, MAX_RESPONSE).await
+    let kind = Some(AGENT_REQUEST);
+    call(connection, kind, &body, MAX_REQUEST, MAX_RESPONSE).await
 }

@@ -25,6 +25,7 @@ use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::replica::Replica;
 use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
+use crate::transport::request::call;
 use crate::transport::stream_kind::{
     AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, RELEASES_REQUEST, STATE_REQUEST,
 };
@@ -259,15 +260,9 @@ pub async fn request_state(
     connection: &Connection,
     have: StateId,
 ) -> Result<Response, StreamError> {
-    let (mut out, mut recv) = connection.open_bi().await?;
-    out.write_all(&[STATE_REQUEST]).await?;
-    let (format, envelope) = (
-        transport::format(connection),
-        RequestEnvelope::new(have, Request::ClusterState),
-    );
-    send(&mut out, format, &envelope, MAX_MESSAGE).await?;
-    let _ = out.finish();
-    receive(&mut recv, format, MAX_FROM_MANAGER).await
+    let envelope = RequestEnvelope::new(have, Request::ClusterState);
+    let kind = Some(STATE_REQUEST);
+    call(connection, kind, &envelope, MAX_MESSAGE, MAX_FROM_MANAGER).await
 }
 
 async fn request_releases(connection: &Connection) -> Result<Vec<HostRelease>, StreamError> {

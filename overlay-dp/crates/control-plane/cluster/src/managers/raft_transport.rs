@@ -14,8 +14,7 @@ use quinn::Connection;
 use tokio::sync::Notify;
 
 use super::connector::Connector;
-use crate::transport::framing::{StreamError, receive, send};
-use crate::transport::request::Pulse;
+use crate::transport::request::{Pulse, call};
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER};
 
@@ -98,7 +97,9 @@ impl Transport for RaftTransport {
         let request = request(format).map_err(|error| unreachable(&error.to_string()))?;
         let begin = || (Instant::now(), Pulse::of(&connection));
         peer.state.lock().waiting.get_or_insert_with(begin);
-        match exchange(&connection, format, request).await {
+        let envelope = RequestEnvelope::new(Version::default(), Request::Raft(request));
+        let limit = MAX_FROM_MANAGER;
+        match call(&connection, None, &envelope, limit, limit).await {
             Ok(Response::Raft(reply)) => {
                 peer.state.lock().waiting = None;
                 Ok(reply)
@@ -119,18 +120,6 @@ impl Transport for RaftTransport {
 
 fn unreachable(problem: &str) -> Unreachable {
     Unreachable(problem.to_owned())
-}
-
-async fn exchange(
-    connection: &Connection,
-    format: Format,
-    request: Vec<u8>,
-) -> Result<Response, StreamError> {
-    let (mut out, mut recv) = connection.open_bi().await?;
-    let envelope = RequestEnvelope::new(Version::default(), Request::Raft(request));
-    send(&mut out, format, &envelope, MAX_FROM_MANAGER).await?;
-    let _ = out.finish();
-    receive(&mut recv, format, MAX_FROM_MANAGER).await
 }
 
 impl Peer {

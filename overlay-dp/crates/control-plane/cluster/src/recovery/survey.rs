@@ -27,8 +27,9 @@ use crate::identity::protocol::SURVEY;
 use crate::managers::guard;
 use crate::members::Members;
 use crate::peer_addresses::AddressBook;
-use crate::transport::framing::{StreamError, receive, send};
+use crate::transport::framing::StreamError;
 use crate::transport::outdated;
+use crate::transport::request::call;
 use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
@@ -249,13 +250,7 @@ impl Surveyor {
         };
         let connected = timeout(limit, connecting).await;
         let connection = connected.map_err(|_| StreamError::Timeout(limit))??;
-        let exchange = async {
-            let format = transport::format(&connection);
-            let (mut out, mut recv) = connection.open_bi().await?;
-            send(&mut out, format, &query, MAX_MESSAGE).await?;
-            let _ = out.finish();
-            receive(&mut recv, format, MAX_FROM_MANAGER).await
-        };
+        let exchange = call(&connection, None, &query, MAX_MESSAGE, MAX_FROM_MANAGER);
         let response = timeout(QUERY_TIMEOUT, exchange).await;
         CloseReason::Done.close(&connection);
         response.map_err(|_| StreamError::Timeout(QUERY_TIMEOUT))?

@@ -1,9 +1,11 @@
-//! Waits for the response of a slow manager, but not for that of a dead one.
+//! Sends requests. Waits for the response of a slow manager, but not for that of a dead one.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use quinn::Connection;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::framing::{StreamError, receive, send};
@@ -17,18 +19,31 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for a response. A dead host is noticed earlier, see [`while_alive`].
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
+/// Sends a request on a new stream, and returns the response. On a gossip connection, the stream
+/// begins with its [`kind`](super::stream_kind). The limits are in bytes.
+pub async fn call<T: DeserializeOwned>(
+    connection: &Connection,
+    kind: Option<u8>,
+    request: &impl Serialize,
+    max_request: usize,
+    max_response: usize,
+) -> Result<T, StreamError> {
+    let format = transport::format(connection);
+    let (mut out, mut recv) = connection.open_bi().await?;
+    if let Some(kind) = kind {
+        out.write_all(&[kind]).await?;
+    }
+    send(&mut out, format, request, max_request).await?;
+    let _ = out.finish();
+    receive(&mut recv, format, max_response).await
+}
+
 /// Sends the only request of a connection, and closes it after the response.
 pub async fn exchange_on(
     connection: &Connection,
     envelope: &RequestEnvelope,
 ) -> Result<Response, StreamError> {
-    let exchange = async {
-        let format = transport::format(connection);
-        let (mut out, mut recv) = connection.open_bi().await?;
-        send(&mut out, format, envelope, MAX_MESSAGE).await?;
-        let _ = out.finish();
-        receive(&mut recv, format, MAX_FROM_MANAGER).await
-    };
+    let exchange = call(connection, None, envelope, MAX_MESSAGE, MAX_FROM_MANAGER);
     let mut pulse = Pulse::of(connection);
     let response = while_alive(RESPONSE_TIMEOUT, || pulse.beats(), exchange).await;
     CloseReason::Done.close(connection);
