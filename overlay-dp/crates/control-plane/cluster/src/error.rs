@@ -22,7 +22,7 @@ pub enum Error {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The state directory or file can't be used.
+    /// The state directory, a file in it or Raft's store can't be used.
     #[error("{}: {problem}", path.display())]
     State {
         /// The directory or file.
@@ -208,14 +208,6 @@ pub enum Error {
         /// A host that has the later CA.
         host: String,
     },
-    /// Raft's store can't be used.
-    #[error("{}: {problem}", path.display())]
-    Raft {
-        /// The store's directory.
-        path: PathBuf,
-        /// The problem, and what to do about it.
-        problem: String,
-    },
     /// Another host's agent couldn't be reached, or didn't answer.
     #[error("host '{name}' does not answer: {problem}")]
     HostSilent {
@@ -238,6 +230,13 @@ pub enum Error {
     /// A key or certificate is unusable.
     #[error("{0}; this is a bug or a damaged state file")]
     Crypto(String),
+}
+
+impl Error {
+    pub(crate) fn state(path: impl Into<PathBuf>, problem: impl ToString) -> Error {
+        let (path, problem) = (path.into(), problem.to_string());
+        Error::State { path, problem }
+    }
 }
 
 fn bind_text(addr: SocketAddr, flag: &str, source: &io::Error) -> String {

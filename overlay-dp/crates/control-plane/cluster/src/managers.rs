@@ -41,10 +41,6 @@ impl RaftSlot {
 /// Opens Raft's store in a state directory, or creates an empty one.
 pub async fn open(state_dir: &Path, me: HostId, wire: Arc<RaftTransport>) -> Result<Raft, Error> {
     let dir = state::raft_dir(state_dir);
-    Raft::open(&dir, me, wire, overlay_raft::Timings::default())
-        .await
-        .map_err(|error| Error::Raft {
-            path: dir,
-            problem: error.to_string(),
-        })
+    let opened = Raft::open(&dir, me, wire, overlay_raft::Timings::default()).await;
+    opened.map_err(|error| Error::state(dir, error))
 }

@@ -260,18 +260,9 @@ impl Roles {
         };
         let (path, wire) = (state::raft_dir(&self.dir), RaftTransport::new());
         wire.serve(&self.connector);
-        let raft = Raft::reseed(
-            &path,
-            self.me,
-            machine,
-            wire,
-            overlay_raft::Timings::default(),
-        )
-        .await;
-        let raft = raft.map_err(|error| Error::Raft {
-            path,
-            problem: error.to_string(),
-        })?;
+        let timings = overlay_raft::Timings::default();
+        let raft = Raft::reseed(&path, self.me, machine, wire, timings).await;
+        let raft = raft.map_err(|error| Error::state(path, error))?;
         self.set_raft(Some(raft.clone()));
         if let Some(control) = control {
             self.sockets.open_control(control)?;

@@ -220,14 +220,10 @@ pub fn remove_store(path: PathBuf) -> Result<(), Error> {
 /// Reads the state file and its journal. Returns `None` if there is no state file.
 pub fn load(dir: &Path) -> Result<Option<Stored>, Error> {
     let path = path(dir);
-    let error = |problem: String| Error::State {
-        path: path.clone(),
-        problem,
-    };
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(error(format!("can't be read: {e}"))),
+        Err(e) => return Err(Error::state(path, format!("can't be read: {e}"))),
     };
     let mut stored = parse(&path, &bytes)?;
     changes::add(dir, &mut stored);
@@ -236,10 +232,7 @@ pub fn load(dir: &Path) -> Result<Option<Stored>, Error> {
 
 /// Parses a state file. `path` is only used in errors.
 pub fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
-    let error = |problem: String| Error::State {
-        path: path.to_owned(),
-        problem,
-    };
+    let error = |problem: String| Error::state(path, problem);
     const REMEDY: &str =
         "put a backup in its place, or move it away and create or join a cluster again";
     let damaged =

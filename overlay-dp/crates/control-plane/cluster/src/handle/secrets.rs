@@ -116,10 +116,8 @@ impl Cluster {
     pub async fn backup(&self) -> Result<Vec<u8>, Error> {
         self.catch_up().await;
         let raft = self.parts.raft.get().ok_or_else(|| self.not_manager())?;
-        raft.backup().map_err(|error| Error::Raft {
-            path: state::raft_dir(&self.parts.dir),
-            problem: error.to_string(),
-        })
+        raft.backup()
+            .map_err(|error| Error::state(state::raft_dir(&self.parts.dir), error))
     }
 
     /// The newest backup that this host has made by itself. Only managers make any.

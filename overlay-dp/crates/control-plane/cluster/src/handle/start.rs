@@ -122,14 +122,10 @@ async fn resume(
     let managers: Vec<HostId> = stored.state.managers().map(|host| host.id).collect();
     // With other managers, an empty store would get everything from them.
     if managers == [stored.id] && !overlay_raft::has_file(&raft_dir) {
-        return Err(Error::State {
-            path: raft_dir,
-            problem:
-                "this host is the only manager, but its Raft store is missing: copy the whole \
-                      state directory, or start over with `overlay-dp detach --force` and \
-                      `overlay-dp cluster restore` with a backup"
-                    .to_owned(),
-        });
+        let problem = "this host is the only manager, but its Raft store is missing: copy the whole \
+                       state directory, or start over with `overlay-dp detach --force` and \
+                       `overlay-dp cluster restore` with a backup";
+        return Err(Error::state(raft_dir, problem));
     }
     let raft = match state::has_raft(dir) {
         true => Some(managers::open(dir, stored.id, wire.clone()).await?),
@@ -212,10 +208,6 @@ async fn begin(
     state::remove_new_raft(dir)?;
     let raft_dir = state::new_raft_dir(dir);
     let info = config.info();
-    let problem = |error: overlay_raft::OpenError| Error::Raft {
-        path: raft_dir.clone(),
-        problem: error.to_string(),
-    };
     let new_id = HostId(rand::rng().random_range(1..=u64::MAX));
     let (me, machine, origin) = match start {
         Start::Join { addr, token } | Start::Rejoin { addr, token } => {
@@ -247,7 +239,7 @@ async fn begin(
     let raft = Raft::bootstrap(&raft_dir, me, machine, wire.clone(), timings).await;
     Ok(InitialState {
         stored,
-        raft: Some(raft.map_err(problem)?),
+        raft: Some(raft.map_err(|error| Error::state(&raft_dir, error))?),
         origin,
     })
 }

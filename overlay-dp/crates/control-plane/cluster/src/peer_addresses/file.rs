@@ -60,13 +60,10 @@ impl SavedPeers {
     pub fn save(&self, dir: &Path) -> Result<(), Error> {
         let path = state::peers_path(dir);
         let bytes = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
-        match bytes.and_then(|bytes| overlay_storage::replace_file(&path, &bytes)) {
-            Ok(_) => Ok(()),
-            Err(e) => Err(Error::State {
-                path,
-                problem: format!("can't be written ({e}): make room"),
-            }),
-        }
+        let written = bytes.and_then(|bytes| overlay_storage::replace_file(&path, &bytes));
+        written
+            .map(drop)
+            .map_err(|e| Error::state(path, format!("can't be written ({e}): make room")))
     }
 }
 

@@ -213,10 +213,7 @@ impl Saved {
 }
 
 fn unwritten(dir: &Path, error: &io::Error) -> Error {
-    Error::State {
-        path: path(dir),
-        problem: format!(
-            "can't be written ({error}): make room, or choose another state directory"
-        ),
-    }
+    let problem =
+        format!("can't be written ({error}): make room, or choose another state directory");
+    Error::state(path(dir), problem)
 }
