@@ -2,7 +2,6 @@
 //! carries it out.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,9 +147,8 @@ impl ControlClient {
             };
             let mut hint: Option<Leader> = None;
             let mut electing = BTreeSet::new();
-            let mut problems;
             loop {
-                problems = Problems::default();
+                let mut problems = Vec::new();
                 let mut others = self.managers_in_order().into_iter();
                 // A manager can be named as the leader before it is ready to lead, so the same one may be
                 // tried more than once.
@@ -165,21 +163,17 @@ impl ControlClient {
                     {
                         electing.insert(id);
                     }
-                    match response {
+                    let problem = match response {
                         Ok(Response::NotLeader(leader)) => {
                             hint = leader.filter(|leader| leader.id != id);
-                            problems.add(&self.replica, id, addr, "has no leader");
+                            "has no leader".to_owned()
                         }
-                        Ok(Response::NoQuorum) => {
-                            problems.add(&self.replica, id, addr, "has no majority")
-                        }
+                        Ok(Response::NoQuorum) => "has no majority".to_owned(),
                         Ok(Response::Unknown) => {
                             envelope.again = true;
-                            problems.add(&self.replica, id, addr, "has no majority");
+                            "has no majority".to_owned()
                         }
-                        Ok(Response::Broken(problem)) => {
-                            problems.add(&self.replica, id, addr, &problem)
-                        }
+                        Ok(Response::Broken(problem)) => problem,
                         Ok(Response::NotAMember(_)) => {
                             self.events.expel();
                             return Err(Error::Expelled);
@@ -200,9 +194,11 @@ impl ControlClient {
                         }
                         Err(Failed { error, is_sent }) => {
                             envelope.again |= is_sent;
-                            problems.add(&self.replica, id, addr, &error.to_string());
+                            error.to_string()
                         }
-                    }
+                    };
+                    let name = self.replica.state(|state| state.host_label(id));
+                    problems.push(format!("manager {name} at {addr}/udp: {problem}"));
                     envelope.have = self.replica.state_id();
                 }
                 let more = match 2 * electing.len() > managers.len() {
@@ -213,7 +209,11 @@ impl ControlClient {
                     // If this host's clock is wrong, it takes all others' certificates for invalid.
                     self.tls
                         .identity(|identity| identity.check_today(self.me))?;
-                    return Err(problems.error());
+                    let problem = match problems.is_empty() {
+                        true => "no manager is known here".to_owned(),
+                        false => problems.join(", "),
+                    };
+                    return Err(Error::NoManager { problem });
                 }
                 sleep(RETRY_INTERVAL).await;
             }
@@ -307,28 +307,6 @@ fn next(
     }
     let host = others.next()?;
     Some((host.id, SocketAddr::new(host.vtep, host.control_port)))
-}
-
-/// The managers' problems, for the error message.
-#[derive(Default)]
-struct Problems {
-    text: String,
-}
-
-impl Problems {
-    fn add(&mut self, replica: &Replica, id: HostId, addr: SocketAddr, problem: &str) {
-        let name = replica.state(|state| state.host_label(id));
-        let comma = if self.text.is_empty() { "" } else { ", " };
-        let _ = write!(self.text, "{comma}manager {name} at {addr}/udp: {problem}");
-    }
-
-    fn error(self) -> Error {
-        let problem = match self.text.is_empty() {
-            true => "no manager is known here".to_owned(),
-            false => self.text,
-        };
-        Error::NoManager { problem }
-    }
 }
 
 struct Failed {
