@@ -192,7 +192,7 @@ impl Cluster {
         let limit = LOOKUP_TIMEOUT + 8 * self.parts.links.max_round_trip(&known.managers);
         let response = timeout(limit, self.client.leader()).await;
         let leader = response.ok().and_then(Result::ok);
-        self.client.last_leader.set(leader);
+        *self.client.last_leader.lock() = leader;
         // A manager only names a leader that has a majority.
         ControlStatus {
             leader,
@@ -212,10 +212,10 @@ impl Cluster {
                 let status = raft.status();
                 (status.leader, status.quorum)
             }
-            None => (
-                self.client.last_leader.get(),
-                self.estimated_quorum().holds(),
-            ),
+            None => {
+                let leader = *self.client.last_leader.lock();
+                (leader, self.estimated_quorum().holds())
+            }
         };
         ControlStatus {
             leader,

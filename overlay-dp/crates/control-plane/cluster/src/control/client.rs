@@ -46,22 +46,6 @@ pub struct Origin {
     pub force: bool,
 }
 
-/// The manager that last carried out what only the leader can.
-#[derive(Default)]
-pub struct LastLeader(Mutex<Option<HostId>>);
-
-impl LastLeader {
-    /// `None` if no leader is known.
-    pub fn get(&self) -> Option<HostId> {
-        *self.0.lock()
-    }
-
-    /// Records the leader, or that there is none.
-    pub fn set(&self, leader: Option<HostId>) {
-        *self.0.lock() = leader;
-    }
-}
-
 /// Sends this host's requests to the managers.
 pub struct ControlClient {
     pub me: HostId,
@@ -74,7 +58,8 @@ pub struct ControlClient {
     pub raft: Arc<RaftSlot>,
     pub connector: Arc<Connector>,
     pub server: Arc<ControlServer>,
-    pub last_leader: LastLeader,
+    /// The manager that last carried out what only the leader can, if one is known.
+    pub last_leader: Mutex<Option<HostId>>,
     /// How many more responses to drop.
     #[cfg(test)]
     pub lost: Mutex<usize>,
@@ -183,7 +168,7 @@ impl ControlClient {
                         Ok(Response::Conflict(text, _)) => return Err(Error::Conflict(text)),
                         Ok(response) => {
                             if needs_leader(&envelope.request) {
-                                self.last_leader.set(Some(id));
+                                *self.last_leader.lock() = Some(id);
                             }
                             if let Response::Done { news, .. } = &response
                                 && !self.members.apply_update(news.clone())
@@ -235,11 +220,8 @@ impl ControlClient {
         let mut managers: Vec<Host> = self
             .replica
             .state(|state| state.managers().cloned().collect());
-        let (good, live, own) = (
-            self.last_leader.get(),
-            self.members.live(),
-            self.raft.get().is_some(),
-        );
+        let good = *self.last_leader.lock();
+        let (live, own) = (self.members.live(), self.raft.get().is_some());
         managers.retain(|host| own || host.id != self.me);
         managers.sort_by_key(|host| {
             let (mine, alive) = (host.id == self.me, live.contains(&host.id));

@@ -31,18 +31,9 @@ use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST
 /// Maximum size of a request without a certificate, in bytes.
 const MAX_JOIN_SIZE: usize = 16 << 10;
 /// Maximum number of concurrent requests without a certificate.
-const MAX_JOINS: usize = 16;
+pub const MAX_JOINS: usize = 16;
 /// Maximum number of another manager's concurrent requests on one connection.
 const MANAGER_STREAMS: u32 = 64;
-
-/// Limits the concurrent requests without a certificate.
-pub struct JoinSlots(pub Semaphore);
-
-impl Default for JoinSlots {
-    fn default() -> JoinSlots {
-        JoinSlots(Semaphore::new(MAX_JOINS))
-    }
-}
 
 /// Serves the control port.
 pub struct ControlServer {
@@ -56,7 +47,8 @@ pub struct ControlServer {
     pub connector: Arc<Connector>,
     pub admission: Arc<Admission>,
     pub member_requests: Arc<MemberRequests>,
-    pub joins: JoinSlots,
+    /// Limits the concurrent requests without a certificate to [`MAX_JOINS`].
+    pub joins: Semaphore,
 }
 
 impl ControlServer {
@@ -126,7 +118,7 @@ impl ControlServer {
     ) -> Result<(), StreamError> {
         let (limit, _slot) = match from {
             Some(_) => (MAX_MESSAGE, None),
-            None => match self.joins.0.try_acquire() {
+            None => match self.joins.try_acquire() {
                 Ok(slot) => (MAX_JOIN_SIZE, Some(slot)),
                 Err(_) => {
                     self.refusals.non_members.increment();

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
+
 use super::parts::Parts;
 use crate::admission::admit::Admission;
-use crate::control::client::{ControlClient, LastLeader};
+use crate::control::client::ControlClient;
 use crate::control::member_requests::MemberRequests;
-use crate::control::server::{ControlServer, JoinSlots};
+use crate::control::server::{ControlServer, MAX_JOINS};
 use crate::gossip::connections::Connections;
 use crate::gossip::neighbours::MaintainedHosts;
 use crate::gossip::stream::GossipStreams;
@@ -70,7 +72,7 @@ impl Parts {
             connector: self.connector.clone(),
             admission,
             member_requests,
-            joins: JoinSlots::default(),
+            joins: Semaphore::new(MAX_JOINS),
         })
     }
 
@@ -87,7 +89,7 @@ impl Parts {
             raft: self.raft.clone(),
             connector: self.connector.clone(),
             server: server.clone(),
-            last_leader: LastLeader::default(),
+            last_leader: None.into(),
             #[cfg(test)]
             lost: 0.into(),
         })

@@ -162,7 +162,7 @@ async fn lost_answers_are_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_joins_while_many_others_do_is_admitted_after_them() {
     let one = host(67, 1, Start::New).await;
-    let joins = &one.cluster.client.server.joins.0;
+    let joins = &one.cluster.client.server.joins;
     let others = u32::try_from(joins.available_permits()).unwrap();
     let slots = joins.acquire_many(others).await.unwrap();
     let refused = || one.cluster.counters().strangers_refused;

@@ -41,9 +41,4 @@ impl Connector {
         let connection = self.connect(to, addr).await.ok()?;
         self.tls.trusts(&connection).then_some(connection)
     }
-
-    /// The round-trip time to a manager, as gossip measures it.
-    pub fn round_trip(&self, to: HostId) -> Duration {
-        self.links.round_trip(to)
-    }
 }

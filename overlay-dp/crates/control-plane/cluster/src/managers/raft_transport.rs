@@ -78,7 +78,7 @@ impl RaftTransport {
 impl Transport for RaftTransport {
     fn round_trip(&self, to: HostId) -> Duration {
         let connector = self.connector.get().and_then(Weak::upgrade);
-        connector.map_or(Duration::ZERO, |connector| connector.round_trip(to))
+        connector.map_or(Duration::ZERO, |connector| connector.links.round_trip(to))
     }
 
     async fn call(
