@@ -114,18 +114,14 @@ impl Names {
         self.changed();
         self.swarm.down_hosts.remove(&host);
         self.silent_hosts.remove(&host);
-        let mut vnis = Vec::new();
-        for (vni, zone) in &mut self.zones {
+        for zone in self.zones.values_mut() {
             let its = |key: &&Key| key.0 == host;
             let keys: Vec<Key> = zone.endpoints.keys().filter(its).cloned().collect();
             for key in keys {
                 zone.remove(&key);
             }
-            vnis.push(*vni);
         }
-        for vni in vnis {
-            self.forget_if_empty(vni);
-        }
+        self.zones.retain(|_, zone| !zone.is_empty());
     }
 
     /// Sets whether a host's agent is down.
@@ -215,10 +211,7 @@ impl Names {
     }
 
     fn forget_if_empty(&mut self, vni: Vni) {
-        let empty = |zone: &Zone| {
-            zone.network.is_none() && zone.endpoints.is_empty() && zone.vips.is_empty()
-        };
-        if self.zones.get(&vni).is_some_and(empty) {
+        if self.zones.get(&vni).is_some_and(Zone::is_empty) {
             self.zones.remove(&vni);
         }
     }
@@ -288,19 +281,13 @@ impl Zone {
         self.endpoints.get(key)
     }
 
+    fn is_empty(&self) -> bool {
+        self.network.is_none() && self.endpoints.is_empty() && self.vips.is_empty()
+    }
+
     fn insert(&mut self, key: Key, endpoint: Endpoint) {
-        // Without a name of its own, an endpoint is only found as a task.
-        if !is_placeholder(&endpoint.name) {
-            add(&mut self.named, inverted(&endpoint.name), &key);
-            for ip in &endpoint.ips {
-                add(&mut self.addresses, *ip, &key);
-            }
-        }
-        for name in other_names(&endpoint) {
-            add(&mut self.called, inverted(name), &key);
-        }
+        self.index(&key, &endpoint, true);
         if let Some(service) = &endpoint.service {
-            add(&mut self.services, service.to_ascii_lowercase(), &key);
             let is_inside = |vip: &IpAddr| {
                 self.network
                     .iter()
@@ -319,54 +306,44 @@ impl Zone {
         for ip in &endpoint.ips {
             self.vip_owners.remove(ip);
         }
-        for alias in task_aliases(&endpoint) {
-            add(&mut self.task_aliases, alias, &key);
-        }
-        if let Some(name) = hostname(&endpoint) {
-            add(&mut self.hostnames, name, &key);
-        }
         self.opaque += usize::from(hides_names(&endpoint));
         self.endpoints.insert(key, endpoint);
     }
 
     fn remove(&mut self, key: &Key) {
-        let Some(endpoint) = self.endpoints.remove(key) else {
-            return;
-        };
-        take(&mut self.named, inverted(&endpoint.name), key);
-        for name in other_names(&endpoint) {
-            take(&mut self.called, inverted(name), key);
-        }
-        if let Some(service) = &endpoint.service {
-            take(&mut self.services, service.to_ascii_lowercase(), key);
-        }
-        for alias in task_aliases(&endpoint) {
-            take(&mut self.task_aliases, alias, key);
-        }
-        if let Some(name) = hostname(&endpoint) {
-            take(&mut self.hostnames, name, key);
-        }
-        self.opaque -= usize::from(hides_names(&endpoint));
-        for ip in &endpoint.ips {
-            take(&mut self.addresses, *ip, key);
+        if let Some(endpoint) = self.endpoints.remove(key) {
+            self.index(key, &endpoint, false);
+            self.opaque -= usize::from(hides_names(&endpoint));
         }
     }
-}
 
-fn task_aliases(endpoint: &Endpoint) -> impl Iterator<Item = String> {
-    let aliases = endpoint.task_spec.iter().flat_map(|spec| &spec.aliases);
-    aliases.map(|alias| alias.to_ascii_lowercase())
-}
-
-fn hostname(endpoint: &Endpoint) -> Option<String> {
-    Some(
-        endpoint
-            .task_spec
-            .as_ref()?
-            .hostname
-            .as_ref()?
-            .to_ascii_lowercase(),
-    )
+    /// Lists an endpoint under each of its names and addresses, or takes it off those lists.
+    fn index(&mut self, key: &Key, endpoint: &Endpoint, is_listed: bool) {
+        // Without a name of its own, an endpoint is only found as a task.
+        if !is_placeholder(&endpoint.name) {
+            list(&mut self.named, inverted(&endpoint.name), key, is_listed);
+            for ip in &endpoint.ips {
+                list(&mut self.addresses, *ip, key, is_listed);
+            }
+        }
+        for name in endpoint.aliases.iter().chain(&endpoint.service) {
+            list(&mut self.called, inverted(name), key, is_listed);
+        }
+        if let Some(service) = &endpoint.service {
+            let service = service.to_ascii_lowercase();
+            list(&mut self.services, service, key, is_listed);
+        }
+        if let Some(spec) = &endpoint.task_spec {
+            for alias in &spec.aliases {
+                let alias = alias.to_ascii_lowercase();
+                list(&mut self.task_aliases, alias, key, is_listed);
+            }
+            if let Some(name) = &spec.hostname {
+                let name = name.to_ascii_lowercase();
+                list(&mut self.hostnames, name, key, is_listed);
+            }
+        }
+    }
 }
 
 /// Only Swarm's tasks announce all their names, once they have been ready, and unless they have too many.
@@ -376,10 +353,6 @@ fn hides_names(endpoint: &Endpoint) -> bool {
             .task_spec
             .as_ref()
             .is_none_or(|spec| spec.aliases.len() >= MAX_ALIASES)
-}
-
-fn other_names(endpoint: &Endpoint) -> impl Iterator<Item = &String> {
-    endpoint.aliases.iter().chain(&endpoint.service)
 }
 
 /// A name in lower case with its labels reversed, so that names with the same ending are adjacent.
@@ -394,20 +367,15 @@ fn begins<V>(names: &BTreeMap<String, V>, begin: &str) -> bool {
     from.next().is_some_and(|(name, _)| name.starts_with(begin))
 }
 
-fn add<K: Ord>(index: &mut BTreeMap<K, Vec<Key>>, at: K, key: &Key) {
-    let keys = index.entry(at).or_default();
-    if let Err(place) = keys.binary_search(key) {
-        keys.insert(place, key.clone());
+/// Adds a key to the sorted list at `at`, or removes it. No empty list stays.
+fn list<K: Ord>(index: &mut BTreeMap<K, Vec<Key>>, at: K, key: &Key, is_listed: bool) {
+    let mut keys = index.remove(&at).unwrap_or_default();
+    match keys.binary_search(key) {
+        Err(place) if is_listed => keys.insert(place, key.clone()),
+        Ok(place) if !is_listed => drop(keys.remove(place)),
+        _ => {}
     }
-}
-
-fn take<K: Ord>(index: &mut BTreeMap<K, Vec<Key>>, at: K, key: &Key) {
-    if let Some(keys) = index.get_mut(&at) {
-        if let Ok(place) = keys.binary_search(key) {
-            keys.remove(place);
-        }
-        if keys.is_empty() {
-            index.remove(&at);
-        }
+    if !keys.is_empty() {
+        index.insert(at, keys);
     }
 }
