@@ -21,7 +21,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_state::OffsetRange;
+use crate::cluster_state::{OffsetRange, OffsetSet};
 use crate::format::{self, Hint, Since};
 
 pub use address::is_public;
@@ -220,6 +220,12 @@ impl Network {
     /// The gateways' addresses, for which every agent answers.
     pub fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         self.subnets().map(|family| family.gateway)
+    }
+
+    /// The offsets of the gateways, which no endpoint gets.
+    pub(crate) fn gateway_offsets(&self) -> OffsetSet {
+        let offsets = self.gateways().filter_map(|ip| self.offset_of(ip));
+        offsets.map(OffsetRange::one).collect()
     }
 
     /// The position of `ip` in the subnet of its family. Returns `None` if `ip` is outside, or its

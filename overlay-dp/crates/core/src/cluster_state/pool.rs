@@ -106,13 +106,7 @@ pub(super) struct Share {
 
 impl Pool {
     pub fn new(network: Network, chosen: OffsetRange) -> Pool {
-        let mut free = OffsetSet::default();
-        free.insert(network.usable());
-        for gateway in network.gateways() {
-            if let Some(offset) = network.offset_of(gateway) {
-                free.remove(OffsetRange::one(offset));
-            }
-        }
+        let free = network.gateway_offsets().gaps(network.usable()).collect();
         Pool {
             id: network.id(),
             network,
@@ -187,13 +181,8 @@ impl Pool {
 
     /// How many addresses can be assigned automatically, including those in use.
     pub fn size(&self) -> u64 {
-        let gateways: BTreeSet<u32> = self
-            .network
-            .gateways()
-            .filter_map(|gateway| self.network.offset_of(gateway))
-            .filter(|offset| self.chosen.contains(*offset))
-            .collect();
-        self.chosen.count() - gateways.len() as u64
+        let assignable = self.network.gateway_offsets().gaps(self.chosen);
+        assignable.map(OffsetRange::count).sum()
     }
 
     /// The lowest free offsets, at most `count`.

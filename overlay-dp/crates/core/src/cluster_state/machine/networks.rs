@@ -329,14 +329,7 @@ fn chosen_from(network: &Network, range: IpNetwork) -> Result<OffsetRange, Refus
     let chosen = OffsetRange { first, last }
         .intersection(network.usable())
         .ok_or_else(bad)?;
-    let mut gateways: Vec<u32> = network
-        .gateways()
-        .filter_map(|ip| network.offset_of(ip))
-        .collect();
-    gateways.sort_unstable();
-    gateways.dedup();
-    gateways.retain(|offset| chosen.contains(*offset));
-    if chosen.count() <= gateways.len() as u64 {
+    if network.gateway_offsets().gaps(chosen).next().is_none() {
         return Err(bad());
     }
     Ok(chosen)

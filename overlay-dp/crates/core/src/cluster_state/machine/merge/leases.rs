@@ -118,9 +118,7 @@ impl<'a> Merger<'a> {
         }
         // A copy without a signature may grant offsets that no endpoint can have.
         let usable = pool.network.usable();
-        let gateways = pool.network.gateways();
-        let gateways = gateways.filter_map(|ip| pool.network.offset_of(ip));
-        let gateways: OffsetSet = gateways.map(OffsetRange::one).collect();
+        let gateways = pool.network.gateway_offsets();
         for grant in pool.grants().filter(|grant| is_member(&grant.host)) {
             let inside = grant.range.intersection(usable).into_iter();
             for range in inside.flat_map(|range| gateways.gaps(range)) {
