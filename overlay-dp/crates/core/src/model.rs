@@ -117,11 +117,7 @@ pub fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
 
 /// Whether two subnets have addresses in common.
 pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    match (one, other) {
-        (IpNetwork::V4(one), IpNetwork::V4(other)) => one.overlaps(other),
-        (IpNetwork::V6(one), IpNetwork::V6(other)) => one.overlaps(other),
-        _ => false,
-    }
+    covers(one, other) || covers(other, one)
 }
 
 /// A subnet with its gateway.
