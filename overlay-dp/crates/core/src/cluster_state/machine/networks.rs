@@ -225,8 +225,7 @@ pub(super) fn set_ingress(
     ingress: Ingress,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
-    let network = state.network_named(name);
-    let network = network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
+    let network = named(state, name)?;
     if !network.is_swarm() {
         return Err(Refusal::NotSwarm(name.to_owned(), Only));
     }
@@ -242,10 +241,7 @@ pub(super) fn everywhere(
     name: &str,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
-    let network = state.network_named(name);
-    let vni = network
-        .ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?
-        .vni;
+    let vni = named(state, name)?.vni;
     if !state.is_everywhere(vni) {
         changes.push(Change::NetworkEverywhere(vni));
     }
@@ -259,8 +255,7 @@ pub(super) fn switch(
     to: Encryption,
     changes: &mut Vec<Change>,
 ) -> Result<(), Refusal> {
-    let network = state.network_named(name);
-    let network = network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
+    let network = named(state, name)?;
     let (vni, since) = (network.vni, Only);
     if state.is_large(vni) {
         return Err(Refusal::TooLargeToEncrypt {
@@ -274,6 +269,12 @@ pub(super) fn switch(
         changes.push(Change::NetworkSwitched { vni, to, since });
     }
     Ok(())
+}
+
+/// The network with exactly this name.
+pub(super) fn named<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Network, Refusal> {
+    let network = state.network_named(name);
+    network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))
 }
 
 /// Returns the item of an address family, if there is one. Refuses if there are several.

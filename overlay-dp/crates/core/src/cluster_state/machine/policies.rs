@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::networks;
 use crate::cluster_state::{
     Change, ClusterState, MAX_NETWORKS, MAX_OLD_RULES, MAX_POLICIES, PolicySpec, Refusal,
     WaitingPolicies,
@@ -21,7 +22,7 @@ pub(super) fn add(
     if state.policy(&spec.name).is_some() || state.waiting_with(&spec.name).is_some() {
         return Err(Refusal::PolicyExists(spec.name.clone()));
     }
-    let network = network(state, &spec.network)?;
+    let network = networks::named(state, &spec.network)?;
     if let Selector::Addresses(net) = spec.rule.subject()
         && !network.subnets().any(|s| s.subnet.contains(net.ip()))
     {
@@ -93,7 +94,7 @@ pub(super) fn set_default(
         }
         return Ok(());
     }
-    let vni = network(state, name)?.vni;
+    let vni = networks::named(state, name)?.vni;
     check_stays_enforced(state.default_action(vni))?;
     change_default(state, vni, action, changes);
     Ok(())
@@ -146,11 +147,6 @@ pub(super) fn change_default(
     if state.auditing.contains(&vni) != audit {
         changes.push(Change::PolicyAudit(vni, audit, Only));
     }
-}
-
-fn network<'f>(state: &'f ClusterState, name: &str) -> Result<&'f Network, Refusal> {
-    let network = state.network_named(name);
-    network.ok_or_else(|| Refusal::NoNetwork(name.to_owned()))
 }
 
 impl ClusterState {

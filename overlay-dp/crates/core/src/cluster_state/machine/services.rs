@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::grants::{exhausted, refuse_floating, taken};
+use super::networks;
 use crate::cluster_state::pool::Pool;
 use crate::cluster_state::{
     Change, ClusterState, MAX_PUBLISHED, MAX_SERVICES, Refusal, ServiceSpec, ServiceUpdate,
@@ -28,9 +29,7 @@ pub(super) fn create(
     if state.services().count() >= MAX_SERVICES || spec.publish.len() > MAX_PUBLISHED {
         return Err(Refusal::TooManyServices);
     }
-    let network = state
-        .network_named(&spec.network)
-        .ok_or_else(|| Refusal::NoNetwork(spec.network.clone()))?;
+    let network = networks::named(state, &spec.network)?;
     check_ports(state, &spec.name, network, &spec.publish)?;
     spec.check.as_ref().map_or(Ok(()), |check| check.check())?;
     let service = Service {
