@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::token::Token;
 
+pub use overlay_gossip::swim::Liveness as MemberState;
 pub use overlay_gossip::{Announcements, Event};
 
 /// The port of a manager's address that doesn't name one.
@@ -182,17 +183,6 @@ pub struct ControlStatus {
     pub version: Version,
 }
 
-/// Whether a member is alive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberState {
-    /// The host answers.
-    Alive,
-    /// The host hasn't answered lately, but may still be alive.
-    Suspect,
-    /// The host doesn't answer, or hasn't been heard from since this host started.
-    Down,
-}
-
 /// A host of the cluster, as seen from this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -202,6 +192,7 @@ pub struct Member {
     /// The VTEP in the cluster state. Hosts of one VPC use their private addresses instead.
     pub advertised: IpAddr,
     /// Whether it is alive. One that isn't a neighbour counts as alive while nobody asks it.
+    /// A neighbour is down until it has been heard from since this host started.
     pub state: MemberState,
     /// Whether this host needs a connection with it. It does with managers, with hosts that have
     /// containers in the same networks unless these are large, and with a few others.

@@ -9,7 +9,7 @@ use overlay_core::cluster_state::SignedUpdate;
 use overlay_core::format::Format;
 use overlay_core::model::{Host, HostId};
 use overlay_gossip::Swim;
-use overlay_gossip::swim::{Id, Liveness, Output};
+use overlay_gossip::swim::{Id, Output};
 use parking_lot::Mutex;
 use quinn::Connection;
 use rand::SeedableRng;
@@ -88,15 +88,10 @@ impl Members {
     /// SWIM's view of the other hosts, as far as it has met them, and the reflector's of the rest.
     fn states(&self) -> BTreeMap<HostId, MemberState> {
         let swim = self.swim.lock();
-        let states = swim.states().map(|(host, state)| match state {
-            Liveness::Alive => (host, MemberState::Alive),
-            Liveness::Suspect => (host, MemberState::Suspect),
-            Liveness::Down => (host, MemberState::Down),
-        });
         let view = self.replica.read_view();
         let reported = view.reported_down().map(|host| (host, MemberState::Down));
         let mut all: BTreeMap<HostId, MemberState> = reported.collect();
-        all.extend(states);
+        all.extend(swim.states());
         all
     }
 
