@@ -139,10 +139,9 @@ pub fn start(
         return Ok(None);
     };
     let has_joined = !resume && agent.cluster.control().managers != [agent.cluster.me().id];
-    store.change(|records| {
+    store.update(|records| {
         records.socket = Some(socket.to_owned());
         records.is_unreached |= has_joined;
-        Ok(())
     })?;
     let listener = wire::http::listen(socket)?;
     let executor = Arc::new(assemble(agent, store, socket, &options.daemon));

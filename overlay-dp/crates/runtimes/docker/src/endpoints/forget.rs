@@ -40,7 +40,7 @@ impl Endpoints {
         for endpoint in endpoints {
             self.forget_endpoint(&endpoint).await?;
         }
-        self.store.change(|records| {
+        self.store.update(|records| {
             if let Some(network) = records.networks.get(id).filter(|it| !it.swarm).cloned() {
                 for subnet in network.spec.subnets {
                     if let Some(pool) = records.pools.get_mut(&pool_id(subnet)) {
@@ -49,7 +49,6 @@ impl Endpoints {
                 }
                 records.pools.retain(|_, pool| pool.count > 0);
             }
-            Ok(())
         })?;
         self.ipam
             .delete_network(&NetworkRequest {

@@ -120,10 +120,9 @@ impl Endpoints {
                     .addresses
                     .take_floating(&network, &endpoint.allow_ips);
                 floating.await?;
-                let added = self.store.change(|records| {
+                let added = self.store.update(|records| {
                     let id = ask.endpoint_id.clone();
                     records.endpoints.insert(id, endpoint.clone());
-                    Ok(())
                 });
                 if added.is_err() {
                     self.free_floating(&endpoint).await;
@@ -178,10 +177,9 @@ impl Endpoints {
         });
         let key = key.context("its address was not assigned by this driver's IPAM")?;
         self.agent.addresses.take_mac(network, &key, mac).await?;
-        self.store.change(|records| {
+        self.store.update(|records| {
             let of_network = records.held.get_mut(&network.name);
             of_network.and_then(|of| of.get_mut(&offset)).map(held);
-            Ok(())
         })
     }
 
@@ -201,11 +199,10 @@ impl Endpoints {
         endpoint.sandbox = Some(ask.sandbox_key.as_str().into());
         // Docker sends the ports again after this.
         endpoint.publish.clear();
-        self.store.change(|records| {
+        self.store.update(|records| {
             if let Some(record) = records.endpoints.get_mut(&ask.endpoint_id) {
                 record.clone_from(&endpoint);
             }
-            Ok(())
         })?;
         self.lifecycle
             .join(ask.endpoint_id.clone(), endpoint.bridged)
@@ -259,11 +256,10 @@ impl Endpoints {
     /// endpoint.
     pub(crate) fn leave(&self, ask: &EndpointRequest) -> Result<()> {
         self.lifecycle.submit(Input::Left(ask.endpoint_id.clone()));
-        self.store.change(|records| {
+        self.store.update(|records| {
             if let Some(endpoint) = records.endpoints.get_mut(&ask.endpoint_id) {
                 endpoint.sandbox = None;
             }
-            Ok(())
         })
     }
 
@@ -271,10 +267,8 @@ impl Endpoints {
         // This comes first, so that the model removes a port whose creation is under way.
         self.lifecycle.submit(Input::Deleted(id.to_owned()));
         let detached = self.agent.detach_docker(id).await;
-        let gone = detached.and_then(|()| {
-            self.store
-                .change(|records| Ok(records.endpoints.remove(id)))
-        });
+        let gone =
+            detached.and_then(|()| self.store.update(|records| records.endpoints.remove(id)));
         if let Ok(record) = self.record(id) {
             // Docker doesn't repeat a deletion that has failed, but the model does.
             self.submit_created(id, &record);

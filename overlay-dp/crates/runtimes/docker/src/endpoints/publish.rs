@@ -176,11 +176,10 @@ impl Endpoints {
     }
 
     fn note(&self, id: &str, publish: &[Publish]) -> Result<()> {
-        self.store.change(|records| {
+        self.store.update(|records| {
             if let Some(endpoint) = records.endpoints.get_mut(id) {
                 endpoint.publish = publish.to_vec();
             }
-            Ok(())
         })
     }
 }

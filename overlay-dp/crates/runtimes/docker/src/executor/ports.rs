@@ -253,10 +253,8 @@ impl Executor {
         {
             return Ok(());
         }
-        self.store.change(|records| {
-            records.has_policy_labels = true;
-            Ok(())
-        })
+        self.store
+            .update(|records| records.has_policy_labels = true)
     }
 }
 

@@ -75,11 +75,10 @@ impl Ipam {
             .parse()
             .context("Docker asked to release an invalid address")?;
         let Some(network) = self.network_with(subnet) else {
-            return self.store.change(|records| {
+            return self.store.update(|records| {
                 if let Some(pool) = records.pools.get_mut(&ask.pool_id) {
                     pool.reserved.retain(|reserved| *reserved != ip);
                 }
-                Ok(())
             });
         };
         match network.offset_of(ip) {
@@ -91,23 +90,23 @@ impl Ipam {
     /// Notes that Docker has released an address. The offset is returned when Docker has neither
     /// its IPv4 nor its IPv6 address.
     pub(crate) fn release(&self, network: &Network, offset: u32, v4: bool) -> Result<()> {
-        let gone = self.store.change(|records| {
+        let gone = self.store.update(|records| {
             let Some(held) = records.held.get_mut(&network.name) else {
-                return Ok(None);
+                return None;
             };
             let Some(entry) = held.get_mut(&offset) else {
-                return Ok(None);
+                return None;
             };
             *entry.half(v4) = false;
             if entry.v4 || entry.v6 {
-                return Ok(None);
+                return None;
             }
             let key = entry.key();
             held.remove(&offset);
             if held.is_empty() {
                 records.held.remove(&network.name);
             }
-            Ok(Some(key))
+            Some(key)
         })?;
         if let Some(key) = gone {
             self.agent.addresses.give_back(network.vni, &key);
@@ -131,21 +130,21 @@ impl Ipam {
                 subnets(network)
             );
         }
-        let other_half = self.store.change(|records| {
+        let other_half = self.store.update(|records| {
             let found = other_half(records, network, v4, wanted_offset);
             if let Some(offset) = found
                 && let Some(entry) = held_at(records, network, offset)
             {
                 *entry.half(v4) = true;
             }
-            Ok(found)
+            found
         })?;
         if let Some(offset) = other_half {
             return address(network, offset, v4);
         }
-        let serial = self.store.change(|records| {
+        let serial = self.store.update(|records| {
             records.count += 1;
-            Ok(records.count)
+            records.count
         })?;
         let mut held = HeldAddress {
             serial,
@@ -166,10 +165,9 @@ impl Ipam {
             let offset = offset.context("the assigned address is outside the network's subnets")?;
             let ip = address(network, offset, v4)?;
             held.mac = Some(given.mac).filter(|mac| *mac != network.mac_at(offset));
-            self.store.change(|records| {
+            self.store.update(|records| {
                 let of_network = records.held.entry(network.name.clone()).or_default();
                 of_network.insert(offset, held);
-                Ok(())
             })?;
             Ok(ip)
         })();

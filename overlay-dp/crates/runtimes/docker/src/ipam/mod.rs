@@ -152,7 +152,7 @@ impl Ipam {
             tracing::warn!("{warning}");
         }
         let spec = self.spec_of(&network, wanted.vni)?;
-        self.store.change(|records| {
+        self.store.update(|records| {
             let docker_network = DockerNetwork {
                 name: name.clone(),
                 internal: wanted.internal,
@@ -168,7 +168,6 @@ impl Ipam {
                     pool.reserved.clear();
                 }
             }
-            Ok(())
         })?;
         self.pending_name.lock().take();
         if wanted.everywhere {
@@ -182,11 +181,11 @@ impl Ipam {
     }
 
     pub(crate) async fn delete_network(&self, ask: &NetworkRequest) -> Result<()> {
-        let gone = self.store.change(|records| {
+        let gone = self.store.update(|records| {
             records
                 .endpoints
                 .retain(|_, endpoint| endpoint.network != ask.network_id);
-            Ok(records.networks.remove(&ask.network_id))
+            records.networks.remove(&ask.network_id)
         })?;
         let Some(gone) = gone else {
             return Ok(());
@@ -202,10 +201,8 @@ impl Ipam {
         {
             self.release_reserved(&network)?;
             if self.agent.cluster.state(|f| f.is_everywhere(network.vni)) {
-                self.store.change(|records| {
-                    records.declined.insert(network.vni);
-                    Ok(())
-                })?;
+                self.store
+                    .update(|records| records.declined.insert(network.vni))?;
             }
         }
         if gone.made && !self.store.read(|records| records.has_network(&gone.name)) {
@@ -247,13 +244,12 @@ impl Ipam {
     /// Takes an address so that no container gets it.
     pub(crate) async fn reserve(&self, network: &Network, ip: IpAddr) -> Result<()> {
         self.take(network, ip.is_ipv4(), Some(ip)).await?;
-        self.store.change(|records| {
+        self.store.update(|records| {
             let held = records.held.get_mut(&network.name);
             let offset = network.offset_of(ip);
             if let Some(held) = held.zip(offset).and_then(|(held, at)| held.get_mut(&at)) {
                 held.reserved = true;
             }
-            Ok(())
         })
     }
 
@@ -316,14 +312,13 @@ impl Ipam {
         if !self.store.read(|it| it.networks.values().any(is_outdated)) {
             return Ok(());
         }
-        self.store.change(|records| {
+        self.store.update(|records| {
             for network in records.networks.values_mut() {
                 if let Some((encrypted, policy_default)) = updated(network) {
                     network.spec.encrypted = encrypted;
                     network.spec.policy_default = policy_default;
                 }
             }
-            Ok(())
         })
     }
 

@@ -83,7 +83,7 @@ impl Ipam {
             self.check_range(network, range)?;
         }
         let pool_id = pool_id(subnet);
-        self.store.change(|records| {
+        self.store.update(|records| {
             let pool = records.pools.entry(pool_id.clone()).or_insert(Pool {
                 subnet,
                 count: 0,
@@ -97,7 +97,6 @@ impl Ipam {
             pool.range = range.or(pool.range);
             pool.name = name.or(pool.name.take());
             pool.given |= wanted.is_some();
-            Ok(())
         })?;
         // An existing network has a gateway. Without one in the reply, Docker requests it.
         let gateway = network.and_then(|network| {
@@ -113,14 +112,13 @@ impl Ipam {
     }
 
     pub(crate) fn release_pool(&self, ask: &PoolRequest) -> Result<()> {
-        self.store.change(|records| {
+        self.store.update(|records| {
             if let Some(pool) = records.pools.get_mut(&ask.pool_id) {
                 pool.count = pool.count.saturating_sub(1);
                 if pool.count == 0 {
                     records.pools.remove(&ask.pool_id);
                 }
             }
-            Ok(())
         })
     }
 

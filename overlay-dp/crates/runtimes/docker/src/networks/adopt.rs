@@ -85,7 +85,7 @@ impl NetworkCreator {
     /// Records what Docker sent when it created the network.
     fn enter(&self, network: &Network, found: &client::Network, follows: bool) -> Result<()> {
         let spec = self.ipam.spec_of(network, None)?;
-        self.store.change(|records| {
+        self.store.update(|records| {
             for subnet in &spec.subnets {
                 let pool = records.pools.entry(pool_id(*subnet)).or_insert(Pool {
                     subnet: *subnet,
@@ -108,7 +108,6 @@ impl NetworkCreator {
             };
             records.networks.insert(found.id.clone(), docker_network);
             records.declined.remove(&network.vni);
-            Ok(())
         })
     }
 

@@ -77,11 +77,10 @@ impl NetworkCreator {
             }
         }
         if self.store.read(|records| !records.declined.is_empty()) {
-            self.store.change(|records| {
+            self.store.update(|records| {
                 records
                     .declined
                     .retain(|vni| wanted.iter().any(|network| network.vni == *vni));
-                Ok(())
             })?;
         }
         problem.map_or(Ok(()), Err)

@@ -236,6 +236,14 @@ impl Store {
         result.inspect_err(|_| *records = files.records())
     }
 
+    /// Same as [`Store::change`], for a change that can't fail by itself.
+    ///
+    /// # Errors
+    /// Fails if the file can't be written.
+    pub fn update<R>(&self, update: impl FnOnce(&mut Records) -> R) -> Result<R> {
+        self.change(|records| Ok(update(records)))
+    }
+
     /// After a restart, marks the addresses that Docker has as used.
     pub fn keep(&self, addresses: &Addresses, network: impl Fn(&str) -> Option<Network>) {
         let (records, _) = &*self.state.lock();

@@ -100,9 +100,9 @@ impl Endpoints {
             swarm: true,
             spec: self.ipam.spec_of(&network, None)?,
         };
-        self.store.change(|records| {
+        self.store.update(|records| {
             records.networks.insert(id.to_owned(), record);
-            Ok(network)
+            network
         })
     }
 }

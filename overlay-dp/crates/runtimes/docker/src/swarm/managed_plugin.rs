@@ -81,10 +81,8 @@ impl Swarm {
             "Docker has another plugin called {SWARM_DRIVER}: remove it with 'docker plugin rm -f \
              {SWARM_DRIVER}'"
         );
-        self.store.change(|records| {
-            records.installed_in = Some(self.daemon.clone());
-            Ok(())
-        })?;
+        self.store
+            .update(|records| records.installed_in = Some(self.daemon.clone()))?;
         let installed = async {
             let is_outdated = found
                 .as_ref()
@@ -122,10 +120,7 @@ impl Swarm {
         if remove(&self.client).await? {
             tracing::info!("removed the plugin {SWARM_DRIVER}, as Docker has left the swarm");
         }
-        self.store.change(|records| {
-            records.installed_in = None;
-            Ok(())
-        })
+        self.store.update(|records| records.installed_in = None)
     }
 
     async fn create_plugin(&self, config: Value) -> Result<()> {

@@ -95,10 +95,7 @@ impl Swarm {
     }
 
     pub(super) fn set_settings_copy(&self, copy: Option<SettingsCopy>) -> Result<()> {
-        self.store.change(|records| {
-            records.swarm_settings = copy;
-            Ok(())
-        })
+        self.store.update(|records| records.swarm_settings = copy)
     }
 
     /// Swarm leaves a task in the state New, without an error, if it has no address for it.

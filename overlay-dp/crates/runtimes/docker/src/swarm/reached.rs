@@ -41,8 +41,5 @@ pub async fn check_reached(cluster: &Cluster, store: &Store) -> Result<()> {
         me.data_port,
         me.gossip_port
     );
-    store.change(|records| {
-        records.is_unreached = false;
-        Ok(())
-    })
+    store.update(|records| records.is_unreached = false)
 }

@@ -44,7 +44,7 @@ impl Swarm {
         if !has_changed && !is_obsolete {
             return Ok(());
         }
-        self.store.change(|records| {
+        self.store.update(|records| {
             if has_changed {
                 tracing::warn!(service = name, "Swarm has given a service another VIP");
                 records
@@ -53,7 +53,6 @@ impl Swarm {
             } else {
                 records.changed_vips.remove(name);
             }
-            Ok(())
         })
     }
 

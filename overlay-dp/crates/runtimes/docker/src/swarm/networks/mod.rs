@@ -41,7 +41,7 @@ impl Swarm {
         }
         let others = observed.other_swarms();
         // A swarm ends when its only manager leaves, and stays recorded until its networks are gone.
-        let ended = self.store.change(|records| {
+        let ended = self.store.update(|records| {
             let ended = records
                 .only_manager_of
                 .take()
@@ -49,7 +49,7 @@ impl Swarm {
             records.only_manager_of = ended
                 .clone()
                 .or(observed.swarm.clone().filter(|_| info.managers == 1));
-            Ok(ended)
+            ended
         })?;
         observed.ended.extend(ended);
         if let Some(swarm) = &observed.swarm {
