@@ -11,10 +11,7 @@ use crate::wire::NetworkRequest;
 
 impl Endpoints {
     pub(crate) async fn forget_endpoint(&self, id: &str) -> Result<()> {
-        let endpoint = self
-            .store
-            .read(|records| records.endpoints.get(id).cloned());
-        let Some(endpoint) = endpoint else {
+        let Ok(endpoint) = self.record(id) else {
             return self.delete_endpoint(id).await;
         };
         // Docker may remove the network as soon as its last endpoint is gone.

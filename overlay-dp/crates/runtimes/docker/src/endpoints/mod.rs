@@ -44,6 +44,15 @@ impl Endpoints {
         record.with_context(|| format!("no endpoint {}", short(id)))
     }
 
+    /// Changes the record of the endpoint with Docker's `id`, if there is one.
+    fn update_record(&self, id: &str, update: impl FnOnce(&mut DockerEndpoint)) -> Result<()> {
+        self.store.update(|records| {
+            if let Some(record) = records.endpoints.get_mut(id) {
+                update(record);
+            }
+        })
+    }
+
     /// Whether an endpoint's network belongs to Swarm.
     pub(crate) fn is_swarm(&self, record: &DockerEndpoint) -> bool {
         self.store.read(|records| {
@@ -199,11 +208,7 @@ impl Endpoints {
         endpoint.sandbox = Some(ask.sandbox_key.as_str().into());
         // Docker sends the ports again after this.
         endpoint.publish.clear();
-        self.store.update(|records| {
-            if let Some(record) = records.endpoints.get_mut(&ask.endpoint_id) {
-                record.clone_from(&endpoint);
-            }
-        })?;
+        self.update_record(&ask.endpoint_id, |record| record.clone_from(&endpoint))?;
         self.lifecycle
             .join(ask.endpoint_id.clone(), endpoint.bridged)
             .await?;
@@ -256,11 +261,7 @@ impl Endpoints {
     /// endpoint.
     pub(crate) fn leave(&self, ask: &EndpointRequest) -> Result<()> {
         self.lifecycle.submit(Input::Left(ask.endpoint_id.clone()));
-        self.store.update(|records| {
-            if let Some(endpoint) = records.endpoints.get_mut(&ask.endpoint_id) {
-                endpoint.sandbox = None;
-            }
-        })
+        self.update_record(&ask.endpoint_id, |record| record.sandbox = None)
     }
 
     pub(crate) async fn delete_endpoint(&self, id: &str) -> Result<()> {

@@ -102,9 +102,7 @@ impl Endpoints {
     /// Publishes the ports of `-p`. If this fails, Docker doesn't start the container.
     pub(crate) async fn publish(&self, ask: EndpointRequest) -> Result<()> {
         let id = ask.endpoint_id.clone();
-        let endpoint = self
-            .store
-            .read(|records| records.endpoints.get(&id).cloned());
+        let endpoint = self.record(&id).ok();
         if endpoint.as_ref().is_some_and(|endpoint| endpoint.bridged) {
             return Ok(());
         }
@@ -176,11 +174,7 @@ impl Endpoints {
     }
 
     fn note(&self, id: &str, publish: &[Publish]) -> Result<()> {
-        self.store.update(|records| {
-            if let Some(endpoint) = records.endpoints.get_mut(id) {
-                endpoint.publish = publish.to_vec();
-            }
-        })
+        self.update_record(id, |record| record.publish = publish.to_vec())
     }
 }
 
