@@ -71,7 +71,7 @@ async fn network_driver(executor: &Executor, method: &str, body: &[u8]) -> Resul
             let is_in_swarm = executor.lifecycle.read(|model| model.is_swarm_member());
             ipam.create_network(network()?, is_in_swarm).await?;
         }
-        "DeleteNetwork" => ipam.delete_network(&network()?).await?,
+        "DeleteNetwork" => ipam.delete_network(&network()?.network_id).await?,
         "CreateEndpoint" => {
             let interface = endpoints.create_endpoint(endpoint()?).await?;
             return Ok(Some(json!({"Interface": interface})));

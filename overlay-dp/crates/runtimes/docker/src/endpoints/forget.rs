@@ -7,7 +7,6 @@ use crate::endpoints::Endpoints;
 use crate::ipam::pools::pool_id;
 use crate::model::{Leftover, Outcome};
 use crate::records::Records;
-use crate::wire::NetworkRequest;
 
 impl Endpoints {
     pub(crate) async fn forget_endpoint(&self, id: &str) -> Result<()> {
@@ -47,12 +46,7 @@ impl Endpoints {
                 records.pools.retain(|_, pool| pool.count > 0);
             }
         })?;
-        self.ipam
-            .delete_network(&NetworkRequest {
-                network_id: id.to_owned(),
-                ..Default::default()
-            })
-            .await
+        self.ipam.delete_network(id).await
     }
 
     /// Lists the networks, and the addresses that never got an endpoint or whose release was missed.

@@ -19,7 +19,7 @@ use crate::endpoints::publish::needs_docker;
 use crate::ipam::Ipam;
 use crate::lifecycle::Lifecycle;
 use crate::model::{Attachment, Input};
-use crate::records::{DockerEndpoint, HeldAddress, Store};
+use crate::records::{DockerEndpoint, Store};
 use crate::wire::short;
 use crate::wire::{EndpointRequest, Interface, InterfaceName, JoinResponse, StaticRoute};
 
@@ -179,7 +179,6 @@ impl Endpoints {
     }
 
     async fn take_mac(&self, network: &Network, offset: u32, mac: MacAddr) -> Result<()> {
-        let held = |held: &mut HeldAddress| held.mac = Some(mac);
         let key = self.store.read(|records| {
             let held = records.held.get(&network.name)?.get(&offset)?;
             Some(held.key())
@@ -187,8 +186,9 @@ impl Endpoints {
         let key = key.context("its address was not assigned by this driver's IPAM")?;
         self.agent.addresses.take_mac(network, &key, mac).await?;
         self.store.update(|records| {
-            let of_network = records.held.get_mut(&network.name);
-            of_network.and_then(|of| of.get_mut(&offset)).map(held);
+            if let Some(held) = records.held_mut(network, offset) {
+                held.mac = Some(mac);
+            }
         })
     }
 

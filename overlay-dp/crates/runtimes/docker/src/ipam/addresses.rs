@@ -29,10 +29,7 @@ impl Ipam {
             .is_some_and(|kind| kind == GATEWAY);
         let network = match self.network_with(subnet) {
             Some(network) => Some(network),
-            None if self.store.read(|records| is_made_with(records, subnet)) => {
-                Some(self.make_again(subnet).await?)
-            }
-            None => None,
+            None => self.make_again(subnet).await?,
         };
         let ip = match network {
             None => self.before_network(&ask.pool_id, subnet, wanted, is_gateway)?,
@@ -48,12 +45,7 @@ impl Ipam {
                         // This is an `--aux-address`, which no container may get. If another host
                         // has it, perhaps because it has reserved it as well, no container here can
                         // get it anyway.
-                        if let Err(error) = self.reserve(&network, ip).await {
-                            tracing::info!(
-                                network = %network.name,
-                                "can't reserve an --aux-address on this host: {error:#}"
-                            );
-                        }
+                        self.reserve(&network, ip).await;
                         ip
                     }
                     (false, wanted) => self.take(&network, subnet.is_ipv4(), wanted).await?,
@@ -91,12 +83,8 @@ impl Ipam {
     /// its IPv4 nor its IPv6 address.
     pub(crate) fn release(&self, network: &Network, offset: u32, v4: bool) -> Result<()> {
         let gone = self.store.update(|records| {
-            let Some(held) = records.held.get_mut(&network.name) else {
-                return None;
-            };
-            let Some(entry) = held.get_mut(&offset) else {
-                return None;
-            };
+            let held = records.held.get_mut(&network.name)?;
+            let entry = held.get_mut(&offset)?;
             *entry.half(v4) = false;
             if entry.v4 || entry.v6 {
                 return None;
@@ -133,7 +121,7 @@ impl Ipam {
         let other_half = self.store.update(|records| {
             let found = other_half(records, network, v4, wanted_offset);
             if let Some(offset) = found
-                && let Some(entry) = held_at(records, network, offset)
+                && let Some(entry) = records.held_mut(network, offset)
             {
                 *entry.half(v4) = true;
             }
@@ -229,20 +217,6 @@ fn other_half(records: &Records, network: &Network, v4: bool, wanted: Option<u32
     open.sort_unstable();
     let free = |offset: &u32| records.endpoint_at(network, *offset).is_none();
     open.into_iter().rev().map(|(_, offset)| offset).find(free)
-}
-
-fn held_at<'a>(
-    records: &'a mut Records,
-    network: &Network,
-    offset: u32,
-) -> Option<&'a mut HeldAddress> {
-    records.held.get_mut(&network.name)?.get_mut(&offset)
-}
-
-/// Whether a network in Docker was created with this subnet.
-fn is_made_with(records: &Records, subnet: IpNetwork) -> bool {
-    let mut networks = records.networks.values();
-    networks.any(|network| network.spec.subnets.contains(&subnet))
 }
 
 fn address(network: &Network, offset: u32, v4: bool) -> Result<IpAddr> {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::ipam::pools::{PendingName, pool_id, subnets};
 use crate::options::Wanted;
-use crate::records::{DockerNetwork, Store};
+use crate::records::{DockerNetwork, Records, Store};
 use crate::wire::{NetworkRequest, PoolData, short};
 use crate::{DEFAULT_OPTION, ENCRYPTED_OPTION, IPV6_OPTION, NETWORK_OPTION, SWARM_DRIVER};
 
@@ -140,12 +140,7 @@ impl Ipam {
         };
         for pool in &pools {
             for ip in &pool.reserved {
-                if let Err(error) = self.reserve(&network, *ip).await {
-                    tracing::info!(
-                        network = %network.name,
-                        "can't reserve an --aux-address on this host: {error:#}"
-                    );
-                }
+                self.reserve(&network, *ip).await;
             }
         }
         for warning in wanted.warnings(&network) {
@@ -180,18 +175,18 @@ impl Ipam {
         Ok(())
     }
 
-    pub(crate) async fn delete_network(&self, ask: &NetworkRequest) -> Result<()> {
+    pub(crate) async fn delete_network(&self, id: &str) -> Result<()> {
         let gone = self.store.update(|records| {
             records
                 .endpoints
-                .retain(|_, endpoint| endpoint.network != ask.network_id);
-            records.networks.remove(&ask.network_id)
+                .retain(|_, endpoint| endpoint.network != id);
+            records.networks.remove(id)
         })?;
         let Some(gone) = gone else {
             return Ok(());
         };
         tracing::info!(
-            network = %gone.name, docker = %short(&ask.network_id),
+            network = %gone.name, docker = %short(id),
             "network removed from Docker"
         );
         if let Some(network) = self
@@ -241,16 +236,22 @@ impl Ipam {
         Ok(())
     }
 
-    /// Takes an address so that no container gets it.
-    pub(crate) async fn reserve(&self, network: &Network, ip: IpAddr) -> Result<()> {
-        self.take(network, ip.is_ipv4(), Some(ip)).await?;
-        self.store.update(|records| {
-            let held = records.held.get_mut(&network.name);
-            let offset = network.offset_of(ip);
-            if let Some(held) = held.zip(offset).and_then(|(held, at)| held.get_mut(&at)) {
+    /// Takes an address so that no container gets it. A failure is only logged.
+    pub(crate) async fn reserve(&self, network: &Network, ip: IpAddr) {
+        let mark = |records: &mut Records| {
+            if let Some(offset) = network.offset_of(ip)
+                && let Some(held) = records.held_mut(network, offset)
+            {
                 held.reserved = true;
             }
-        })
+        };
+        let taken = self.take(network, ip.is_ipv4(), Some(ip)).await;
+        if let Err(error) = taken.and_then(|_| self.store.update(mark)) {
+            tracing::info!(
+                network = %network.name,
+                "can't reserve an --aux-address on this host: {error:#}"
+            );
+        }
     }
 
     /// Releases `--aux-address`es when this Docker has removed its last network with that name.
@@ -322,14 +323,15 @@ impl Ipam {
         })
     }
 
-    /// Creates a network again that Docker still has, but the cluster no longer does.
-    pub(crate) async fn make_again(&self, subnet: IpNetwork) -> Result<Network> {
+    /// Creates a network again that Docker still has, but the cluster no longer does. Returns `None`
+    /// if no network in Docker was created with this subnet.
+    pub(crate) async fn make_again(&self, subnet: IpNetwork) -> Result<Option<Network>> {
         let spec = self.store.read(|records| {
             let mut networks = records.networks.values();
             let found = networks.find(|network| network.spec.subnets.contains(&subnet));
             found.map(|network| network.spec.clone())
         });
-        let spec = spec.context("no Docker network uses that address pool")?;
+        let Some(spec) = spec else { return Ok(None) };
         if let Some(network) = self.agent.cluster.network(&spec.name).await? {
             ensure!(
                 network.subnets().any(|family| family.subnet == subnet),
@@ -338,13 +340,13 @@ impl Ipam {
                 network.name,
                 subnets(&network)
             );
-            return Ok(network);
+            return Ok(Some(network));
         }
         tracing::info!(
             network = %spec.name,
             "recreating the network in the cluster, because Docker still has it"
         );
-        self.make(spec).await
+        self.make(spec).await.map(Some)
     }
 
     async fn make(&self, spec: NetworkSpec) -> Result<Network> {

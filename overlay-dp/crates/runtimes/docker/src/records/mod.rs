@@ -195,6 +195,11 @@ impl Records {
             .find(here)
     }
 
+    /// The addresses that Docker holds at an offset of a network.
+    pub fn held_mut(&mut self, network: &Network, offset: u32) -> Option<&mut HeldAddress> {
+        self.held.get_mut(&network.name)?.get_mut(&offset)
+    }
+
     /// Whether this Docker has the network of the cluster with this name.
     pub fn has_network(&self, name: &str) -> bool {
         self.networks.values().any(|network| network.name == name)
