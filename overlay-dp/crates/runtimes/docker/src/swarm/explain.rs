@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 use overlay_core::shell;
 
 use crate::SWARM_DRIVER;
-use crate::client::{Client, Node, ServiceTask, TaskState, parse_time};
+use crate::client::{Client, Node, ServiceTask, SwarmService, TaskState, parse_time};
 
 /// How long a failed task is worth mentioning.
 const RECENT: Duration = Duration::from_secs(600);
@@ -86,14 +86,10 @@ pub async fn host_mode_tasks(
 /// # Errors
 /// Fails unless this node is a manager.
 pub async fn explain_service(client: &Client, names: &[&str]) -> Result<Option<Explanation>> {
-    let found = try_join_all(names.iter().map(|name| client.service(name))).await?;
-    let Some(service) = found.into_iter().flatten().next() else {
+    let Some(service) = first_service(client, names).await? else {
         return Ok(None);
     };
-    let (name, explain) = (&service.spec.name, |cause, remedy| Explanation {
-        cause,
-        remedy,
-    });
+    let name = &service.spec.name;
     let mut networks = client.swarm_networks().await?;
     networks.retain(|network| service.spec.is_on(&network.id));
     if networks
@@ -113,27 +109,19 @@ pub async fn explain_service(client: &Client, names: &[&str]) -> Result<Option<E
                 names.join(", ")
             )
         };
-        return Ok(Some(explain(
+        return Ok(Some(Explanation {
             cause,
-            "give both services a common network with our driver".to_owned(),
-        )));
+            remedy: "give both services a common network with our driver".to_owned(),
+        }));
     }
     if service.spec.replicas() == Some(0) {
-        return Ok(Some(explain(
-            format!("{name} has 0 replicas"),
-            format!("run 'docker service scale {}=1'", shell::quote(name)),
-        )));
+        return Ok(Some(Explanation {
+            cause: format!("{name} has 0 replicas"),
+            remedy: format!("run 'docker service scale {}=1'", shell::quote(name)),
+        }));
     }
     let cause = why_none_runs(&client.service_tasks(&service.id).await?);
-    Ok(cause.map(|cause| {
-        explain(
-            format!("{name} has no running task ({cause})"),
-            format!(
-                "see 'docker service ps --no-trunc {}', and its logs",
-                shell::quote(name)
-            ),
-        )
-    }))
+    Ok(cause.map(|cause| see_tasks(name, &format!("no running task ({cause})"))))
 }
 
 /// Describes the tasks that have failed lately, of the first of these services that Swarm has.
@@ -141,20 +129,26 @@ pub async fn explain_service(client: &Client, names: &[&str]) -> Result<Option<E
 /// # Errors
 /// Fails unless this node is a manager.
 pub async fn recent_failures(client: &Client, names: &[&str]) -> Result<Option<Explanation>> {
-    let found = try_join_all(names.iter().map(|name| client.service(name))).await?;
-    let Some(service) = found.into_iter().flatten().next() else {
+    let Some(service) = first_service(client, names).await? else {
         return Ok(None);
     };
     let (name, tasks) = (&service.spec.name, client.service_tasks(&service.id).await?);
-    Ok(
-        describe_failures(&tasks, SystemTime::now()).map(|failures| Explanation {
-            cause: format!("{name} has {failures}"),
-            remedy: format!(
-                "see 'docker service ps --no-trunc {}', and its logs",
-                shell::quote(name)
-            ),
-        }),
-    )
+    Ok(describe_failures(&tasks, SystemTime::now()).map(|failures| see_tasks(name, &failures)))
+}
+
+/// The first of these services that Swarm has.
+async fn first_service(client: &Client, names: &[&str]) -> Result<Option<SwarmService>> {
+    let found = try_join_all(names.iter().map(|name| client.service(name))).await?;
+    Ok(found.into_iter().flatten().next())
+}
+
+/// Says which `tasks` a service has, and where to learn more about them.
+fn see_tasks(name: &str, tasks: &str) -> Explanation {
+    let quoted = shell::quote(name);
+    Explanation {
+        cause: format!("{name} has {tasks}"),
+        remedy: format!("see 'docker service ps --no-trunc {quoted}', and its logs"),
+    }
 }
 
 /// Takes the tasks with the newest first.
