@@ -15,6 +15,14 @@ pub const STICKY: &str = "overlay-dp.sticky";
 /// Prefers the tasks on the client's host.
 pub const PREFER_LOCAL: &str = "overlay-dp.prefer-local";
 
+/// Parses the key of a [`BIND`] label. The inner `None` stands for all published ports.
+pub fn bound_port(key: &str) -> Option<Option<u16>> {
+    match key.strip_prefix(BIND)? {
+        "" => Some(None),
+        suffix => suffix.strip_prefix('.')?.parse().ok().map(Some),
+    }
+}
+
 /// Whether a label only has an effect on a service, and not on its containers.
 pub fn is_service_label(key: &str) -> bool {
     [BIND, STICKY, PREFER_LOCAL]

@@ -17,7 +17,7 @@ use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 use super::networks::find;
 use super::swarm_finding;
 use crate::client::{ServiceTask, SwarmService};
-use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, is_service_label};
+use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, bound_port, is_service_label};
 use crate::options::parse_bool;
 use crate::port_ranges::{join_ranges, single_port};
 pub use verify::differences;
@@ -46,11 +46,7 @@ struct Labels {
 /// unless [`needs_tasks`] says otherwise.
 pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]) -> ServiceCopy {
     let (spec, mut faults, mut warnings) = (&theirs.spec, Vec::new(), Vec::new());
-    let labels = spec.labels.iter();
-    let policies = LabelSet::select(labels.clone());
-    let labels: Vec<_> = labels
-        .filter(|(key, value)| looks_like_ours(key, value))
-        .collect();
+    let policies = LabelSet::select(&spec.labels);
     let of_containers = spec.task_template.container_spec.labels.iter();
     let container_policies = LabelSet::select(of_containers.clone());
     let stack = of_containers
@@ -98,7 +94,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         .min_by_key(rank);
     let mut is_unsettled = false;
     let service = chosen.map(|network| {
-        let Labels { balancing, bind } = parse_labels(&labels, &mut faults);
+        let Labels { balancing, bind } = parse_labels(&spec.labels, &mut faults);
         let mut ports = ingress_ports(theirs, &mut warnings);
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
@@ -175,7 +171,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             swarm: Some(swarm),
         }
     });
-    if let (None, Some((key, _))) = (&service, labels.first()) {
+    if let (None, Some((key, _))) = (&service, our_labels(&spec.labels).next()) {
         let remedy = networks.first().map_or(
             "add a network with the driver overlay-dp:swarm".to_owned(),
             |it| switch(it),
@@ -213,14 +209,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
 /// Describes the mistakes in those labels of a service that aren't policies.
 pub fn service_label_mistakes(labels: &BTreeMap<String, String>) -> Vec<String> {
     let mut mistakes = Vec::new();
-    parse_labels(
-        &Vec::from_iter(
-            labels
-                .iter()
-                .filter(|(key, value)| looks_like_ours(key, value)),
-        ),
-        &mut mistakes,
-    );
+    parse_labels(labels, &mut mistakes);
     mistakes
 }
 
@@ -239,11 +228,9 @@ fn is_adding_network(theirs: &SwarmService) -> bool {
     !theirs.endpoint.ports.is_empty()
         && !previous_spec.name.is_empty()
         && !theirs.update_status.is_complete()
-        && spec.attachments().any(|new| {
-            previous_spec
-                .attachments()
-                .all(|old| old.target != new.target)
-        })
+        && spec
+            .attachments()
+            .any(|new| !previous_spec.is_on(&new.target))
 }
 
 /// As many of a service's aliases in the cluster's networks as a copy can have.
@@ -314,10 +301,16 @@ fn switch(network: &Network) -> String {
     )
 }
 
+/// The labels that seem to be meant for overlay-dp.
+fn our_labels(all: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
+    all.iter()
+        .filter(|(key, value)| looks_like_ours(key, value))
+}
+
 /// A mistake in an address closes the port: it must not be open at more addresses than were meant.
-fn parse_labels(labels: &[(&String, &String)], faults: &mut Vec<String>) -> Labels {
+fn parse_labels(labels: &BTreeMap<String, String>, faults: &mut Vec<String>) -> Labels {
     let mut parsed = Labels::default();
-    for (key, value) in labels.iter().filter(|(key, _)| !is_policy(key)) {
+    for (key, value) in our_labels(labels).filter(|(key, _)| !is_policy(key)) {
         let mut refuse = |remedy: &str| {
             faults.push(format!(
                 "has the label {}={}: {remedy}",
@@ -325,15 +318,7 @@ fn parse_labels(labels: &[(&String, &String)], faults: &mut Vec<String>) -> Labe
                 value.escape_debug()
             ));
         };
-        let port = match key.strip_prefix(BIND) {
-            Some("") => Some(None),
-            Some(rest) => rest
-                .strip_prefix('.')
-                .and_then(|it| it.parse().ok())
-                .map(Some),
-            None => None,
-        };
-        match (key.as_str(), parse_bool(value), port) {
+        match (key.as_str(), parse_bool(value), bound_port(key)) {
             (STICKY, Some(is), _) => parsed.balancing.sticky = is,
             (PREFER_LOCAL, Some(is), _) => parsed.balancing.prefer_local = is,
             (STICKY | PREFER_LOCAL, None, _) => refuse("use true or false"),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_core::model::Ingress;
 use overlay_core::policy::{PolicyProtocol, PortRange};
-use overlay_docker::BIND;
+use overlay_docker::{BIND, bound_port};
 use serde_json::Value;
 
 use super::file::{Deployer, Service, Stack, scalar};
@@ -119,13 +119,8 @@ pub fn has_our_ingress(stack: &Stack, service: &Service) -> bool {
 
 /// Describes the addresses and labels that would not limit a port.
 pub fn mistakes(stack: &Stack, service: &Service) -> Vec<String> {
-    let labels = service
-        .deploy_labels
-        .keys()
-        .filter_map(|key| match key.strip_prefix(BIND)? {
-            "" => Some((key, None)),
-            suffix => Some((key, Some(suffix.strip_prefix('.')?.parse::<u16>().ok()?))),
-        });
+    let keys = service.deploy_labels.keys();
+    let labels = keys.filter_map(|key| Some((key, bound_port(key)?)));
     if stack.deployer == Deployer::Compose {
         return labels
             .map(|(key, _)| {
