@@ -135,6 +135,15 @@ impl Stack {
         Ok(stack)
     }
 
+    /// Those of a service's networks that the files define, with their keys.
+    pub fn networks_of<'a>(
+        &'a self,
+        service: &Service,
+    ) -> impl Iterator<Item = (&'a String, &'a Network)> + Clone {
+        let keys = service.networks.iter();
+        keys.filter_map(move |key| self.networks.get_key_value(key))
+    }
+
     /// Its name, or a placeholder.
     pub fn prefix(&self) -> &str {
         self.name.as_deref().unwrap_or("STACK")

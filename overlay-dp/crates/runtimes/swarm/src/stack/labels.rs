@@ -104,12 +104,7 @@ fn parse_service<'a>(
             format!("the file has no network '{key}': add it to the section 'networks'")
         }),
     );
-    let networks = Vec::from_iter(
-        service
-            .networks
-            .iter()
-            .filter_map(|key| stack.networks.get_key_value(key)),
-    );
+    let networks = Vec::from_iter(stack.networks_of(service));
     let has_driver = |driver| {
         networks
             .iter()

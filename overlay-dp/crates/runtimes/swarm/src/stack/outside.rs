@@ -31,13 +31,10 @@ pub fn with_outside(
     {
         return traffic;
     }
-    let is_open = |key: &&String| {
-        stack
-            .networks
-            .get(*key)
-            .is_some_and(|network| !network.is_internal)
-    };
-    let mut keys = Vec::from_iter(service.networks.iter().filter(is_open));
+    let open = stack
+        .networks_of(service)
+        .filter(|(_, network)| !network.is_internal);
+    let mut keys = Vec::from_iter(open.map(|(key, _)| key));
     if direction == Egress && !has_route(stack, member, peer) {
         return Traffic::default();
     }
@@ -52,10 +49,8 @@ pub fn with_outside(
 
 /// Whether a service can send to a peer at all. Internal networks only lead to their own addresses.
 fn has_route(stack: &Stack, member: &Member<'_>, peer: &Selector) -> bool {
-    let keys = member.service.networks.iter();
-    let mut networks = keys.filter_map(|key| stack.networks.get(key));
     member.service.network_mode.is_some()
-        || networks.any(|network| {
+        || stack.networks_of(member.service).any(|(_, network)| {
             let subnets = possible_subnets(network.subnet());
             let is_within = |range| subnets.iter().any(|subnet| covers(*subnet, range));
             !network.is_internal || peer.addresses().is_some_and(is_within)
@@ -64,8 +59,9 @@ fn has_route(stack: &Stack, member: &Member<'_>, peer: &Selector) -> bool {
 
 /// Whether one of a service's networks may leave its published ports to Docker, where no policy applies.
 fn has_dockers_ingress(stack: &Stack, member: &Member<'_>) -> bool {
-    let keys = member.service.networks.iter();
-    keys.filter_map(|key| stack.networks.get(key)?.wanted().ok()?.ingress)
+    let networks = stack.networks_of(member.service);
+    networks
+        .filter_map(|(_, network)| network.wanted().ok()?.ingress)
         .any(|ingress| ingress == overlay_core::model::Ingress::Docker)
         && !has_our_ingress(stack, member.service)
 }
@@ -83,11 +79,8 @@ fn bypass<'a>(
     member: &Member<'_>,
     direction: PolicyDirection,
 ) -> Option<&'a String> {
-    let mut open = member
-        .service
-        .networks
-        .iter()
-        .filter_map(|key| stack.networks.get_key_value(key))
+    let mut open = stack
+        .networks_of(member.service)
         .filter(|(_, network)| !network.is_internal);
     // Swarm's networks share one egress path, which the policies of our networks filter.
     let is_filtered = has_wide_label(member, direction)

@@ -104,11 +104,7 @@ pub fn merge(ports: &mut Vec<Port>, later: Vec<Port>, deployer: Deployer) {
 
 /// Whether overlay-dp serves a service's ports in ingress mode.
 pub fn has_our_ingress(stack: &Stack, service: &Service) -> bool {
-    let mut networks = service
-        .networks
-        .iter()
-        .filter_map(|key| stack.networks.get(key));
-    networks.any(|network| {
+    stack.networks_of(service).any(|(_, network)| {
         network.is_ours()
             && !network.is_internal
             && network

@@ -258,11 +258,9 @@ fn with_foreign_peers(
         .iter()
         .map(|label| &label.rule)
         .filter(|rule| rule.direction == direction && !rule.audit);
-    let subnets = own
-        .service
-        .networks
-        .iter()
-        .filter_map(|key| stack.networks.get(key)?.subnet());
+    let subnets = stack
+        .networks_of(own.service)
+        .filter_map(|(_, network)| network.subnet());
     let is_in_file = |peer: &Selector| {
         members.iter().any(|member| member.matches(peer))
             || peer
