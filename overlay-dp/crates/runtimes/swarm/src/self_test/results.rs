@@ -9,10 +9,23 @@ use crate::traffic::checks::{Check, Fault};
 const OFFLOAD_REMEDY: &str = "a NIC's offload may be faulty, so try 'ethtool -K NIC tx-udp_tnl-segmentation off \
      tx-udp_tnl-csum-segmentation off tx off' on both nodes";
 
+/// All checks, with their names in the report.
+const CHECKS: [(Check, &str); 8] = [
+    (Check::Tasks, "tasks"),
+    (Check::Names, "names"),
+    (Check::Udp, "udp"),
+    (Check::Tcp, "tcp"),
+    (Check::Vip, "vip"),
+    (Check::Policy, "policy"),
+    (Check::Encryption, "encryption"),
+    (Check::PublishedPort, "published-port"),
+];
+
 /// The results so far.
 #[derive(Default)]
 pub struct Results {
-    checks: BTreeMap<Check, TestCheck>,
+    passed: BTreeMap<Check, usize>,
+    failures: BTreeMap<Check, Vec<String>>,
     /// All but the checks.
     pub report: TestReport,
 }
@@ -20,12 +33,13 @@ pub struct Results {
 impl Results {
     /// Counts a node that has passed.
     pub fn pass(&mut self, check: Check) {
-        self.entry(check).passed += 1;
+        *self.passed.entry(check).or_default() += 1;
     }
 
     /// Adds a failure at a node, or between two.
     pub fn fail(&mut self, check: Check, place: &str, cause: &str) {
-        let (failures, text) = (&mut self.entry(check).failures, format!("{place}: {cause}"));
+        let failures = self.failures.entry(check).or_default();
+        let text = format!("{place}: {cause}");
         if !failures.contains(&text) {
             failures.push(text);
         }
@@ -40,47 +54,20 @@ impl Results {
 
     /// The number of a check's failures.
     pub fn failures(&self, check: Check) -> usize {
-        self.checks
-            .get(&check)
-            .map_or(0, |entry| entry.failures.len())
+        self.failures.get(&check).map_or(0, Vec::len)
     }
 
     /// Completes the report, with the checks that were skipped everywhere.
     pub fn finish(mut self) -> TestReport {
-        use Check::{Encryption, Names, Policy, PublishedPort, Tasks, Tcp, Udp, Vip};
-        let checks = [
-            Tasks,
-            Names,
-            Udp,
-            Tcp,
-            Vip,
-            Policy,
-            Encryption,
-            PublishedPort,
-        ]
-        .map(|check| self.entry(check).clone());
+        let checks = CHECKS.map(|(check, name)| TestCheck {
+            name,
+            passed: self.passed.remove(&check).unwrap_or(0),
+            failures: self.failures.remove(&check).unwrap_or_default(),
+        });
         TestReport {
             checks: checks.into(),
             ..self.report
         }
-    }
-
-    fn entry(&mut self, check: Check) -> &mut TestCheck {
-        let name = match check {
-            Check::Tasks => "tasks",
-            Check::Names => "names",
-            Check::Udp => "udp",
-            Check::Tcp => "tcp",
-            Check::Vip => "vip",
-            Check::Policy => "policy",
-            Check::Encryption => "encryption",
-            Check::PublishedPort => "published-port",
-        };
-        self.checks.entry(check).or_insert(TestCheck {
-            name,
-            passed: 0,
-            failures: Vec::new(),
-        })
     }
 }
 
