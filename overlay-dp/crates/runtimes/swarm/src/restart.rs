@@ -35,11 +35,7 @@ pub async fn restart(socket: &Path, instance: &Instance, restart: &Restart) -> R
             name.escape_debug()
         )
     })?;
-    let read = async || {
-        let nodes = client.nodes().await?;
-        anyhow::Ok((Workload::read_one(client, name, &nodes).await?, nodes))
-    };
-    let (service, all) = read().await?;
+    let (service, all) = Workload::read_one(client, name).await?;
     let (mut counter, mut homes) = (service.spec().task_template.force_update, Homes::new());
     if !service.is_restarting() {
         let nodes = &Nodes::new(client, instance, None, job_name(client).await?).await?;
@@ -53,7 +49,7 @@ pub async fn restart(socket: &Path, instance: &Instance, restart: &Restart) -> R
     }
     let advice = format!("see 'docker service ps --no-trunc {name}'");
     wait(START_TIMEOUT, async || {
-        let (service, all) = read().await?;
+        let (service, all) = Workload::read_one(client, name).await?;
         let status = &service.service.update_status;
         ensure!(
             service.spec().task_template.force_update >= counter,

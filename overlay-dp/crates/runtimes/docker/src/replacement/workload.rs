@@ -70,14 +70,16 @@ impl Workload {
         Ok(with_tasks.collect())
     }
 
-    /// Reads the service with this name.
+    /// Reads the service with this name, and all nodes.
     ///
     /// # Errors
     /// Same as [`Workload::read`].
-    pub async fn read_one(client: &Client, name: &str, nodes: &[Node]) -> Result<Self> {
+    pub async fn read_one(client: &Client, name: &str) -> Result<(Self, Vec<Node>)> {
+        let nodes = client.nodes().await?;
         let service = Vec::from_iter(client.service(name).await?);
-        let workload = Self::read(client, service, nodes).await?.pop();
-        workload.with_context(|| format!("service '{name}' was removed"))
+        let workload = Self::read(client, service, &nodes).await?.pop();
+        let workload = workload.with_context(|| format!("service '{name}' was removed"))?;
+        Ok((workload, nodes))
     }
 
     /// The service's spec.

@@ -125,7 +125,7 @@ impl Execution<'_> {
     async fn pass_gate(&self, name: &str, hops: &[Hop], temporaries: &[Network]) -> Result<()> {
         let (client, mut entered) = (self.nodes.client, None);
         let stand_ins = wait(CREATION_TIMEOUT, async || {
-            let (service, nodes) = self.read_service(name).await?;
+            let (service, nodes) = Workload::read_one(client, name).await?;
             let gate = Gate::of(&service).context("it was deployed or run again")?;
             let (candidates, tasks) = (gate.candidates(&nodes), service.current_tasks());
             let tasks = Vec::from_iter(tasks.filter(|task| service.is_latest(task)));
@@ -182,7 +182,7 @@ impl Execution<'_> {
     /// Replaces the tasks behind a gate with placeholders.
     pub(super) async fn withdraw(&self, name: &str) -> Result<()> {
         wait(REACTION_TIMEOUT, async || {
-            let (service, _) = self.read_service(name).await?;
+            let (service, _) = Workload::read_one(self.nodes.client, name).await?;
             let Some(update) = Gate::of(&service)
                 .map(Gate::withdraw)
                 .transpose()?
@@ -196,12 +196,6 @@ impl Execution<'_> {
             Ok(Err(format!("Swarm to withdraw the tasks of {name}")))
         })
         .await
-    }
-
-    async fn read_service(&self, name: &str) -> Result<(Workload, Vec<Node>)> {
-        let client = self.nodes.client;
-        let nodes = client.nodes().await?;
-        Ok((Workload::read_one(client, name, &nodes).await?, nodes))
     }
 }
 
