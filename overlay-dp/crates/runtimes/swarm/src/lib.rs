@@ -212,12 +212,9 @@ fn refuse(obstacles: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Same as [`refuse`], and also fails for risks unless the operator has accepted them.
-fn refuse_unless_forced(
-    mut obstacles: Vec<String>,
-    risks: &[String],
-    is_forced: bool,
-) -> Result<()> {
+/// Same as [`refuse`], for risks that the operator may have accepted.
+fn refuse_unless_forced(risks: &[String], is_forced: bool) -> Result<()> {
+    let mut obstacles = Vec::new();
     for risk in risks {
         if is_forced {
             eprintln!("warning: {risk}");

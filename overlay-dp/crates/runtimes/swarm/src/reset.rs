@@ -31,11 +31,7 @@ pub async fn reset(socket: &Path, node: &str, is_forced: bool) -> Result<String>
         "this node is {}: run the command on {node}",
         info.name
     );
-    refuse_unless_forced(
-        Vec::new(),
-        &data_risks(&client, &info.swarm.node_id).await?,
-        is_forced,
-    )?;
+    refuse_unless_forced(&data_risks(&client, &info.swarm.node_id).await?, is_forced)?;
     let image = &agent.image;
     let request = Request {
         step: Step::Remove,

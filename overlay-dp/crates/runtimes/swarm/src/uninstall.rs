@@ -74,7 +74,7 @@ pub async fn uninstall(socket: &Path, is_forced: bool) -> Result<String> {
         networks.clear();
     }
     risks.extend(orphans(&ours, left.len()));
-    refuse_unless_forced(Vec::new(), &risks, is_forced)?;
+    refuse_unless_forced(&risks, is_forced)?;
 
     // A manager without the plugin would stall Swarm for each of these networks.
     for network in networks {
@@ -221,7 +221,7 @@ async fn remove_agents<'n>(
                 .try_run(Step::Remove, announced, START_TIMEOUT)
                 .await?,
         );
-        refuse_unless_forced(Vec::new(), &failures, is_forced)?;
+        refuse_unless_forced(&failures, is_forced)?;
         left.extend(nodes.filter(|node| done.iter().all(|(other, _)| other.id != node.id)));
     }
     Ok(left)
