@@ -53,7 +53,7 @@ pub async fn cancel(socket: &Path) -> Result<()> {
 }
 
 /// Separates the nodes' reports from their errors.
-pub fn split(results: Vec<(&Node, Result<Report>)>) -> (Reports<'_>, Vec<String>) {
+pub fn split<T>(results: Vec<(&Node, Result<T>)>) -> (Vec<(&Node, T)>, Vec<String>) {
     let (mut reports, mut failures) = (Vec::new(), Vec::new());
     for (node, result) in results {
         match result {

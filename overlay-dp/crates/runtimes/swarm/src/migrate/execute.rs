@@ -24,6 +24,7 @@ use super::service::{self, Role as _, is_outage, is_traefiks_image};
 use super::stage::{Hop, Leg, Stage};
 use crate::REACTION_TIMEOUT;
 use crate::dispatch::nodes::Nodes;
+use crate::dispatch::split;
 use crate::survey::Survey;
 use crate::work::Work;
 use crate::work::containers::Phase;
@@ -290,10 +291,7 @@ async fn run_everywhere(
     on: impl IntoIterator<Item = &Node>,
     limit: Duration,
 ) -> Result<()> {
-    let outcomes = nodes.run(work, on, limit).await?.into_iter();
-    let failures = Vec::from_iter(
-        outcomes.filter_map(|(node, result)| Some(format!("{}: {:#}", node.name, result.err()?))),
-    );
+    let (_, failures) = split(nodes.run(work, on, limit).await?);
     ensure!(failures.is_empty(), "{}", failures.join("; "));
     Ok(())
 }

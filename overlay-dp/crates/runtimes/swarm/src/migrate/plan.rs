@@ -247,7 +247,8 @@ impl<'a> Plan<'a> {
         count + nodes.len() + unplaced.min(others.count()) + usize::from(!self.pauses)
     }
 
-    fn services_on(&self, one: &Move) -> impl Iterator<Item = &Workload> {
+    /// The services on the old or the temporary network of a move.
+    pub fn services_on(&self, one: &Move) -> impl Iterator<Item = &Workload> {
         self.services.iter().filter(|service| {
             let mut both = one.old.iter().chain(&one.temporary);
             both.any(|network| service.spec().is_on(&network.id))

@@ -211,12 +211,8 @@ fn ingress_check(
             !old.internal && !keeps_dockers,
         )
     };
-    let switched = plan.services.iter().filter(|service| {
+    let switched = plan.services_on(one).filter(|service| {
         is_switched
-            && [old]
-                .into_iter()
-                .chain(&one.temporary)
-                .any(|network| service.spec().is_on(&network.id))
             && (to == Ingress::Docker || !plan.remaining_networks(service).any(has_our_ingress))
     });
     Some(IngressCheck {

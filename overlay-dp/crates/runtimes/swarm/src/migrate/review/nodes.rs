@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result};
 use overlay_api::consent::RiskKind;
 use overlay_docker::SWARM_DRIVER;
+use overlay_docker_api::Node;
 
 use super::Review;
 use crate::dispatch::nodes::Nodes;
@@ -22,6 +23,10 @@ const DEFAULT_DATA_PORT: u16 = 4789;
 
 impl Review {
     pub(super) fn check_nodes(&mut self, nodes: &Nodes, plan: &Plan, survey: &Survey) {
+        let has_tasks = |node: &Node| {
+            let mut services = plan.services.iter();
+            services.any(|service| service.nodes().contains(&*node.id))
+        };
         for node in &plan.nodes {
             let name = &node.name;
             let here = plan
@@ -44,13 +49,9 @@ impl Review {
                     "can't move the plain containers {containers} on {name}, because {cause}"
                 ));
             }
-            let has_tasks = plan
-                .services
-                .iter()
-                .any(|service| service.nodes().contains(&*node.id));
             if !plan.migration.goes_back()
                 && !node.has_driver
-                && (node.is_manager || has_tasks || !containers.is_empty())
+                && (node.is_manager || has_tasks(node) || !containers.is_empty())
             {
                 self.obstacles.push(format!(
                     "{name} lacks the driver {SWARM_DRIVER}: see 'overlay-dp status'"
@@ -71,11 +72,7 @@ impl Review {
             }
             // The operator has kept us off the other nodes.
             let is_broken = !node.is_ready || nodes.has_image() && node.takes_our_tasks();
-            let has_tasks = plan
-                .services
-                .iter()
-                .any(|service| service.nodes().contains(&*node.id));
-            if is_broken && (plan.migration.goes_back() || has_tasks) {
+            if is_broken && (plan.migration.goes_back() || has_tasks(node)) {
                 self.add_risk(RiskKind::Unchecked, text);
             } else {
                 self.warnings.push(text);
