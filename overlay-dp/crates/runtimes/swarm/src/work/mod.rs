@@ -41,8 +41,6 @@ pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The one route for [`Work::Request`] that also reaches an agent which is too old for this program.
 pub const VERSION_PATH: &str = "/v1/version";
 
-const SILENT: &str = "the agent does not respond";
-
 /// One piece of work. Each can be repeated.
 #[derive(Clone, Serialize, Deserialize)]
 pub enum Work {
@@ -171,12 +169,11 @@ impl Work {
             Work::CreateStandIns(stand_ins) => stand_ins.create(client).await?,
             Work::RemoveStandIns(stand_ins) => stand_ins.remove(client).await?,
             Work::Verify => {
-                let verified = timeout(VERIFY_TIMEOUT, verify(client, instance)).await;
-                findings.response = serde_json::to_value(verified.ok().context(SILENT)??)?;
+                let verified = within(VERIFY_TIMEOUT, verify(client, instance)).await?;
+                findings.response = serde_json::to_value(verified)?;
             }
             Work::Request { path, .. } if path == VERSION_PATH => {
-                let version = timeout(READ_TIMEOUT, agent_version(instance)).await;
-                let version = version.ok().context(SILENT)??;
+                let version = within(READ_TIMEOUT, agent_version(instance)).await?;
                 findings.response = serde_json::to_value(AgentVersion { version })?;
             }
             Work::Request { path, body } => {
@@ -185,19 +182,20 @@ impl Work {
                     None => (Method::GET, READ_TIMEOUT),
                 };
                 // A hung agent must not take the long time that other hosts may need.
-                timeout(
-                    READ_TIMEOUT,
-                    fetch::<()>(instance, Method::GET, "/v1/attachments", None),
-                )
-                .await
-                .ok()
-                .context(SILENT)??;
-                let response = timeout(limit, call(instance, method, path, body.as_ref())).await;
-                findings.response = response.ok().context(SILENT)??;
+                let ping = fetch::<()>(instance, Method::GET, "/v1/attachments", None);
+                within(READ_TIMEOUT, ping).await?;
+                let response = call(instance, method, path, body.as_ref());
+                findings.response = within(limit, response).await?;
             }
         }
         Ok(findings)
     }
+}
+
+/// Waits for the agent's response.
+async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+    let response = timeout(limit, request).await;
+    response.ok().context("the agent does not respond")?
 }
 
 async fn verify(client: &Client, instance: &Instance) -> Result<HostFindings> {
