@@ -69,7 +69,7 @@ impl Addresses {
         if let Some(name) = crate::option_value(given, "--iface") {
             let address = current
                 .filter(|ip| self.interface_with(*ip) == Some(name))
-                .or(self.first_of(name));
+                .or(self.of_interface(name).next());
             return Ok(Choice {
                 address,
                 options: Vec::new(),
@@ -112,19 +112,13 @@ impl Addresses {
             .map(|(_, name)| name.as_str())
     }
 
-    fn first_of(&self, interface: &str) -> Option<IpAddr> {
-        self.local
-            .iter()
-            .find(|(_, name)| name == interface)
-            .map(|(ip, _)| *ip)
+    fn of_interface(&self, interface: &str) -> impl Iterator<Item = IpAddr> {
+        let own = self.local.iter().filter(move |(_, name)| name == interface);
+        own.map(|(ip, _)| *ip)
     }
 
     fn is_only_ipv4_of(&self, interface: &str) -> bool {
-        self.local
-            .iter()
-            .filter(|(ip, name)| ip.is_ipv4() && name == interface)
-            .count()
-            == 1
+        self.of_interface(interface).filter(IpAddr::is_ipv4).count() == 1
     }
 }
 
