@@ -340,6 +340,15 @@ impl TaskSpec {
     }
 }
 
+impl From<&str> for Attachment {
+    fn from(network: &str) -> Self {
+        Self {
+            target: network.to_owned(),
+            ..Self::default()
+        }
+    }
+}
+
 impl Mount {
     /// Mounts a path of the node.
     pub fn bind(source: &str, target: &str) -> Self {

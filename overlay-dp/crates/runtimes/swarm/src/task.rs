@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_docker::installation::NAME;
-use overlay_docker_api::{Attachment, Client, Container, Kind, Node, ServiceSpec, UNMANAGED};
+use overlay_docker_api::{Client, Container, Kind, Node, ServiceSpec, UNMANAGED};
 
 use crate::host_access::run_directory;
 use crate::step::Call;
@@ -28,10 +28,7 @@ pub fn service_spec(
         ..ServiceSpec::default()
     };
     let template = &mut spec.task_template;
-    template.networks = vec![Attachment {
-        target: "host".to_owned(),
-        ..Attachment::default()
-    }];
+    template.networks = vec!["host".into()];
     template.log_driver = Some("json-file".into());
     template.placement.get_or_insert_default().constraints = constraints;
     let container = &mut template.container_spec;

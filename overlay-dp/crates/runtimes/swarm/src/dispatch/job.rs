@@ -10,9 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::future::join_all;
 use ipnetwork::Ipv4Network;
 use overlay_docker::installation::service;
-use overlay_docker_api::{
-    Attachment, Client, Kind, Node, Scale, ServiceSpec, ServiceTask, TaskState,
-};
+use overlay_docker_api::{Client, Kind, Node, Scale, ServiceSpec, ServiceTask, TaskState};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -106,11 +104,7 @@ pub async fn remove_placeholder(client: &Client, job: &str) -> Result<()> {
 fn placeholder(job: &str, networks: &[&str], constraints: Vec<String>) -> ServiceSpec {
     let (name, no_image) = (format!("{job}-networks"), format!("sha256:{:064}", 0));
     let mut spec = task::service_spec(&name, &no_image, &Call::Health, constraints);
-    let attach = |id: &&str| Attachment {
-        target: (*id).to_owned(),
-        ..Attachment::default()
-    };
-    spec.task_template.networks = networks.iter().map(attach).collect();
+    spec.task_template.networks = networks.iter().copied().map(Into::into).collect();
     spec
 }
 

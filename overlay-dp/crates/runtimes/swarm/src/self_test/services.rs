@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::join_all;
 use ipnetwork::IpNetwork;
 use overlay_docker_api::{
-    Attachment, Client, Ipam, Labels, Network, Node, Scale, ServiceSpec, ServiceTask, TaskState,
+    Client, Ipam, Labels, Network, Node, Scale, ServiceSpec, ServiceTask, TaskState,
 };
 use serde::de::DeserializeOwned;
 
@@ -77,13 +77,7 @@ impl Deployer<'_> {
         spec.mode.global = Some(Scale::default());
         spec.endpoint_spec.get_or_insert_default().mode = "dnsrr".to_owned();
         let template = &mut spec.task_template;
-        template.networks = networks
-            .iter()
-            .map(|id| Attachment {
-                target: (*id).to_owned(),
-                ..Attachment::default()
-            })
-            .collect();
+        template.networks = networks.iter().copied().map(Into::into).collect();
         template.log_driver = Some("json-file".into());
         template.placement.get_or_insert_default().constraints =
             task::constraints_for(self.client, nodes).await?;
