@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{Client, Filters};
@@ -147,6 +148,13 @@ impl ServiceTask {
         self.networks_attachments
             .iter()
             .any(|attachment| attachment.network.id == network)
+    }
+
+    /// The task's addresses in all its networks.
+    pub fn addresses(&self) -> impl Iterator<Item = IpNetwork> {
+        let attachments = self.networks_attachments.iter();
+        let all = attachments.flat_map(|attachment| &attachment.addresses);
+        all.filter_map(|address| address.parse().ok())
     }
 
     /// The id of the plain container that the task stands for, if it does.

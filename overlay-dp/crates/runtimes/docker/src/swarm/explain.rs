@@ -59,10 +59,6 @@ pub async fn host_mode_tasks(
             .iter()
             .filter(|task| task.is_running())
         {
-            let addresses = task
-                .networks_attachments
-                .iter()
-                .flat_map(|attachment| &attachment.addresses);
             all.extend(
                 nodes
                     .iter()
@@ -71,9 +67,7 @@ pub async fn host_mode_tasks(
                         service: service.spec.name.clone(),
                         node: node.clone(),
                         target,
-                        addresses: addresses
-                            .filter_map(|address| address.parse().ok())
-                            .collect(),
+                        addresses: task.addresses().collect(),
                     }),
             );
         }

@@ -186,7 +186,7 @@ impl Execution<'_> {
             });
             let vips = vips.clone().filter(|vip| vip.network_id == network.id);
             let mut used = vips
-                .filter_map(|vip| parse_address(&vip.addr))
+                .filter_map(|vip| Some(vip.addr.parse::<IpNetwork>().ok()?.ip()))
                 .chain(others.flat_map(addresses));
             if used.any(|other| other == ip) {
                 eprintln!(
@@ -236,13 +236,5 @@ pub fn destinations(hops: &[Hop]) -> Vec<Destination> {
 }
 
 fn addresses(task: &ServiceTask) -> impl Iterator<Item = IpAddr> {
-    let all = task
-        .networks_attachments
-        .iter()
-        .flat_map(|attachment| &attachment.addresses);
-    all.filter_map(|text| parse_address(text))
-}
-
-fn parse_address(cidr: &str) -> Option<IpAddr> {
-    Some(cidr.parse::<IpNetwork>().ok()?.ip())
+    task.addresses().map(|address| address.ip())
 }
