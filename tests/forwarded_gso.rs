@@ -69,11 +69,21 @@ fn a_connection_outlives_the_device_and_the_agent() {
             format!("del {DEVICE}"),
             format!("set {DEVICE} down"),
             "del ovl-unwrap".to_owned(),
+            "set ovl-unwrap down".to_owned(),
         ] {
             host.ns.run(&format!("ip link {damage}"))?;
             connection.echo(500_000).context(damage.clone())?;
             wait_whole(host, &outside, port).context(damage)?;
         }
+
+        // The agent has yet to take this device into use.
+        host.ns.run(&format!("ip link del {DEVICE}"))?;
+        wait_until("the device is created again", HANG, || {
+            let shown = host.ns.run(&format!("ip link show {DEVICE} up"));
+            shown.is_ok_and(|link| !link.is_empty())
+        })?;
+        host.ns.run(&format!("ip link set {DEVICE} down"))?;
+        wait_whole(host, &outside, port).context("set down at once")?;
 
         overlay.agents.remove(0).kill();
         connection.echo(500_000)?;

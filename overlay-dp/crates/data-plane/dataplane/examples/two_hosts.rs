@@ -39,7 +39,7 @@ fn connect_and_ping() -> Result<()> {
     };
     let hosts = [start(1, 2)?, start(2, 1)?];
     let ping = |arguments| shell("ip netns exec two-hosts-c1 ping -w 10 $1", arguments);
-    // The XDP programs carry these.
+    // The eBPF programs carry these.
     ping("-c 3 -i 0.2 10.0.0.2")?;
     // Only the slow path replicates frames, so this one passes AF_XDP on both hosts. With -L, only c2 answers.
     ping("-c 1 -L -I eth0 224.0.0.1")?;
@@ -96,6 +96,7 @@ async fn start_host(own: u8, other: u8) -> Result<Datapath> {
     datapath.add_vtep(vtep)?;
     datapath.set_route(vtep, Some(next_hop), &[uplink.ifindex]);
     datapath.add_endpoint(vtep, &container(other))?;
+    // Writes the VTEP to the maps, and starts the slow path. The network and its endpoints follow with its first port.
     datapath.take_over_maps();
     datapath.attach_port(&Port {
         name: "port",

@@ -153,6 +153,7 @@ pub(crate) fn value(ifname: &str, command: ValueCommand, data: u32) -> io::Resul
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub(crate) enum ValueCommand {
+    GetLink = 0xa,
     GetTxChecksum = 0x16,
     SetTxChecksum = 0x17,
     GetTso = 0x1e,

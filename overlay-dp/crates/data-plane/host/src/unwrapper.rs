@@ -1,4 +1,4 @@
-//! A vxlan device that clears the tunnel's GSO type for the programs: see [`overlay_common::unwrap`].
+//! A vxlan device that clears the tunnel's GSO type for the programs: see `overlay-ebpf/src/stages/unwrap.rs`.
 //!
 //! Its socket is in a private network namespace, which only a veth leads to. So neither the host's firewall nor the
 //! underlay has a part in it. Both interfaces end with that namespace.
@@ -10,6 +10,7 @@ use overlay_common::unwrap::{IPV4, IPV6, PORT};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
+use crate::ethtool::{self, ValueCommand};
 use crate::link::birth_mark;
 use crate::offload::{self, Offload};
 use crate::{Error, Netlink, Netns, Result, sysctl};
@@ -67,6 +68,12 @@ impl Unwrapper {
                 _netns: netns,
             })
         })
+    }
+
+    /// Whether both interfaces are there, and up.
+    pub fn is_up() -> bool {
+        let has_link = |name| matches!(ethtool::value(name, ValueCommand::GetLink, 0), Ok(1));
+        has_link(Unwrapper::LINK) && has_link(Unwrapper::DEVICE)
     }
 }
 

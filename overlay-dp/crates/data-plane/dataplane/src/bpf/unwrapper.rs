@@ -1,4 +1,4 @@
-//! Tells the programs about the vxlan device that [clears GSO types](overlay_common::unwrap).
+//! Tells the programs about the vxlan device that clears GSO types: see `overlay-ebpf/src/stages/unwrap.rs`.
 
 use anyhow::Result;
 use aya::maps::{DevMap, DevMapHash, MapData};
@@ -46,5 +46,14 @@ impl Bpf {
         }
         map.set(DEVICE, unwrapper.device, None, 0)?;
         Ok(hook)
+    }
+
+    /// Makes the programs do without the device.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn unset_unwrapper(&mut self) -> Result<()> {
+        let mut map: DevMap<MapData> = self.object.map(names::UNWRAPPER)?.try_into()?;
+        Ok(map.set(DEVICE, 0, None, 0)?)
     }
 }

@@ -164,7 +164,8 @@ impl Datapath {
         &self.hooks
     }
 
-    /// Writes to the BPF maps what has changed in the tables. Errors are logged.
+    /// Writes to the BPF maps what has changed in the tables. Errors are logged. Does nothing before
+    /// [`Datapath::take_over_maps`].
     pub fn flush(&mut self) {
         if let Err(error) = self.try_flush() {
             tracing::error!("{error:#}");
@@ -245,7 +246,7 @@ impl Datapath {
             && let Err(error) = self.bpf.set_router(port.ifindex, port.peer)
         {
             tracing::warn!(
-                "{} will get no GSO packets from other hosts: {error:#}",
+                "packets from other hosts to {} will be segmented, which is slower: {error:#}",
                 port.peer
             );
         }

@@ -1,4 +1,4 @@
-//! The slow path's thread, which passes frames between the punt link and `overlay-core`.
+//! The slow path's thread, which passes frames between the punt link and [`SlowPath`].
 //!
 //! It reads the tables and never writes them. If an entry is missing in the BPF maps, it asks the
 //! agent to write it, through a bounded queue. An update that doesn't fit is dropped, and the next

@@ -1,7 +1,7 @@
 //! The forwarding tables' lock, and the changes that other components can make to them.
 //!
-//! Only `datapath` can take the write lock. A change needs the [`Datapath`], which the event loop
-//! owns, so it is always followed by a [`Datapath::flush`] to the BPF maps.
+//! Only `datapath` can take the write lock. A change needs the [`Datapath`], and reaches the
+//! BPF maps with the next [`Datapath::flush`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

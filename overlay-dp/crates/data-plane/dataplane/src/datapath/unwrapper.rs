@@ -1,15 +1,16 @@
-//! Keeps a vxlan device that [clears GSO types](overlay_common::unwrap), on kernels that need one.
+//! Keeps a vxlan device that clears GSO types, on kernels that need one: see `overlay-ebpf/src/stages/unwrap.rs`.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use overlay_core::backoff::Backoff;
 use overlay_host::{HostEvent, Unwrapper};
 
 use super::Datapath;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
+const DAMAGED: &str = "another program has deleted ovl-unwrap or ovl-unwrapped, or set it down";
 
 /// The device, or the attempt to create it.
 pub struct Unwrapping {
@@ -52,23 +53,24 @@ impl Datapath {
         });
     }
 
-    /// Gives the device up if somebody may have changed it. The kernel then removes it from the programs' map.
+    /// Gives the device up if somebody has deleted one of its interfaces, or set it down.
     pub(super) fn check_unwrapper(&mut self, event: &HostEvent) {
         let State::Ready(Unwrapper { link, device, .. }) = self.unwrapping.state else {
             return;
         };
-        let is_damaged = match event {
-            HostEvent::LinkGone { ifindex, .. }
-            | HostEvent::LinkChanged {
-                ifindex, up: false, ..
-            } => [link, device].contains(ifindex),
-            HostEvent::Overrun => true,
-            _ => false,
+        let may_concern_it = match event {
+            HostEvent::LinkGone { ifindex, .. } | HostEvent::LinkChanged { ifindex, .. } => {
+                [link, device].contains(ifindex)
+            }
+            other => matches!(other, HostEvent::Overrun),
         };
-        if is_damaged {
+        if may_concern_it && !Unwrapper::is_up() {
+            tracing::warn!("{DAMAGED}: creating both again");
+            if let Err(error) = self.bpf.unset_unwrapper() {
+                tracing::error!("can't stop using {}: {error:#}", Unwrapper::DEVICE);
+            }
             self.hooks.retain(|hook| hook.ifindex != device);
-            self.unwrapping.state =
-                State::Missing(Instant::now() + self.unwrapping.retry.next_delay());
+            self.unwrapping.state = State::Missing(Instant::now());
         }
     }
 
@@ -84,6 +86,8 @@ impl Datapath {
                 let unwrapper = thread
                     .join()
                     .map_err(|_| anyhow!("a thread has panicked"))??;
+                // Events until now were ignored.
+                ensure!(Unwrapper::is_up(), DAMAGED);
                 self.hooks.push(self.bpf.set_unwrapper(&unwrapper)?);
                 self.unwrapping.retry.reset();
                 State::Ready(unwrapper)
