@@ -9,7 +9,6 @@ mod proof;
 mod punt_socket;
 mod setup;
 mod slow;
-mod socket_thread;
 mod tables;
 mod takeover;
 mod test_run;

@@ -6,12 +6,14 @@
 //! found there are sent. The thread also reports which ports have joined which multicast groups.
 //! The agent tells the other hosts.
 
-use std::os::fd::BorrowedFd;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use crossbeam::queue::{ArrayQueue, SegQueue};
 use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
@@ -20,19 +22,23 @@ use overlay_common::wire::Mac;
 use overlay_core::datapath::SlowPathStatus;
 use overlay_core::model::ip_addr;
 use parking_lot::{Mutex, MutexGuard};
+use rustix::event::Timespec;
+use rustix::event::epoll::{self, Event, EventData, EventFlags};
+use rustix::io::Errno;
 use tokio::sync::{Notify, broadcast};
 
 use super::dns_queue::{DnsQueue, DnsReply, count};
 use super::held_queries::HeldQueries;
 use super::punt_socket::{PuntSocket, Tx};
 use super::setup::PUNT_FAR;
-use super::socket_thread::{SocketThread, Worker};
 use super::tables::SharedTables;
 use super::unanswered::{Asked, Unanswered};
 use crate::bpf::HeldFrames;
 use crate::slowpath::{DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
 use crate::tables::MapUpdate;
 
+/// The name of the thread.
+const THREAD: &str = "slow-path";
 /// How often waiting frames are tried again if the tables don't change.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
 /// Minimum time between two reports of group members, because all other hosts are told each time.
@@ -84,14 +90,18 @@ struct Shared {
     is_watched: AtomicBool,
     reports: ArrayQueue<Report>,
     unanswered: Mutex<Unanswered>,
+    /// Whether the thread must end.
+    is_stopped: AtomicBool,
 }
 
-/// The slow path and its thread. Dropping this stops the thread.
+/// The slow path and its thread. Dropping this stops the thread, and waits for its end.
 pub struct SlowThread {
     shared: Arc<Shared>,
-    /// Dropping this lets the thread begin, so it must come before `thread`.
+    /// Dropping this lets the thread begin.
     hold: Option<mpsc::Sender<()>>,
-    thread: SocketThread,
+    /// A duplicate of an AF_XDP socket, for the BPF map that leads frames to it.
+    xdp: Option<OwnedFd>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl SlowThread {
@@ -121,6 +131,7 @@ impl SlowThread {
             is_watched: AtomicBool::new(false),
             reports: ArrayQueue::new(REPORTS),
             unanswered: Mutex::default(),
+            is_stopped: AtomicBool::new(false),
         });
         let (hold, held) = mpsc::channel();
         let worker = SlowWorker {
@@ -133,11 +144,21 @@ impl SlowThread {
             looked: (0, Duration::ZERO),
             shown: (None, Duration::ZERO),
         };
-        let thread = SocketThread::start("slow-path", socket, Some(dns.wakeups()), worker)?;
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        // Edge-triggered, so nobody has to read the eventfd. The loop checks everything before it
+        // sleeps.
+        let edge = EventFlags::IN | EventFlags::ET;
+        for (number, fd) in (0..).zip([socket.as_fd(), dns.wakeups()]) {
+            epoll::add(&epoll, fd, EventData::new_u64(number), edge)?;
+        }
+        let xdp = socket.xdp().map(|fd| fd.try_clone_to_owned()).transpose()?;
+        let builder = std::thread::Builder::new().name(THREAD.to_owned());
+        let thread = builder.spawn(move || worker.run(socket, &epoll));
         Ok(SlowThread {
             shared,
             hold: Some(hold),
-            thread,
+            xdp,
+            thread: Some(thread.with_context(|| format!("can't start the thread {THREAD}"))?),
         })
     }
 
@@ -148,7 +169,7 @@ impl SlowThread {
 
     /// The socket that receives punted frames, if it is one of AF_XDP.
     pub fn socket(&self) -> Option<BorrowedFd<'_>> {
-        self.thread.socket()
+        self.xdp.as_ref().map(|xdp| xdp.as_fd())
     }
 
     /// The socket and its frames, for `status`.
@@ -163,7 +184,7 @@ impl SlowThread {
 
     /// Returns false if the thread has ended by itself.
     pub fn is_running(&self) -> bool {
-        self.thread.is_running()
+        self.thread.as_ref().is_some_and(|t| !t.is_finished())
     }
 
     /// Returns when there may be updates.
@@ -242,6 +263,18 @@ impl SlowThread {
     }
 }
 
+impl Drop for SlowThread {
+    fn drop(&mut self) {
+        self.shared.is_stopped.store(true, Ordering::Release);
+        // The thread may be waiting to begin, or for frames.
+        self.begin();
+        self.shared.dns.wake();
+        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
+            tracing::error!("a packet thread panicked");
+        }
+    }
+}
+
 /// The thread's own state.
 struct SlowWorker {
     /// Is closed by [`SlowThread::begin`].
@@ -258,6 +291,26 @@ struct SlowWorker {
 }
 
 impl SlowWorker {
+    /// Handles frames until the thread is stopped. `epoll` signals frames and [`DnsQueue::wake`].
+    fn run(mut self, mut socket: PuntSocket, epoll: &OwnedFd) {
+        overlay_host::sched::set_short_slices(true);
+        // This is checked after every batch, so that a flood can't delay the stop.
+        while !self.shared.is_stopped.load(Ordering::Acquire) {
+            self.batch(&mut socket);
+            let unsent = socket.flush().unwrap_or_else(|error| {
+                tracing::warn!(thread = THREAD, %error, "can't send frames");
+                0
+            });
+            if socket.has_more() {
+                continue;
+            }
+            if let Err(error) = wait(epoll, self.pause(unsent)) {
+                tracing::error!(thread = THREAD, %error, "the thread ends: it can't wait for frames");
+                return;
+            }
+        }
+    }
+
     /// When to report the group members. `None` if they haven't changed.
     fn to_show(&self) -> Option<Duration> {
         let (revision, at) = self.shown;
@@ -275,9 +328,8 @@ impl SlowWorker {
             self.shared.members_shown.notify_one();
         }
     }
-}
 
-impl Worker for SlowWorker {
+    /// Handles one batch of received frames, and whatever else is due.
     fn batch(&mut self, socket: &mut PuntSocket) {
         if let Some(held) = self.held.take() {
             let _ = held.recv();
@@ -330,12 +382,23 @@ impl Worker for SlowWorker {
         self.show_members(now);
     }
 
+    /// How long to sleep if nothing arrives. `None` means until woken. `unsent` is the number of
+    /// frames that the kernel has yet to accept.
     fn pause(&self, unsent: usize) -> Option<Duration> {
         let now = self.begin.elapsed();
         let again = (self.slow.is_waiting() || unsent > 0).then_some(LOOK_AGAIN_AFTER);
         let due = self.slow.due().map(|due| due.saturating_sub(now));
         let show = self.to_show().map(|due| due.saturating_sub(now));
         [again, due, show].into_iter().flatten().min()
+    }
+}
+
+fn wait(epoll: &OwnedFd, timeout: Option<Duration>) -> rustix::io::Result<()> {
+    let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+    let mut events = [MaybeUninit::<Event>::uninit(); 2];
+    match epoll::wait(epoll, &mut events, timeout.as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
