@@ -87,8 +87,11 @@ pub enum XskError {
 
 impl XskError {
     /// For `map_err` on calls whose errors need no message of their own.
-    pub(crate) fn os(call: &'static str) -> impl Fn(io::Error) -> Self {
-        move |source| Self::Os { call, source }
+    pub(crate) fn os<E: Into<io::Error>>(call: &'static str) -> impl Fn(E) -> Self {
+        move |source: E| Self::Os {
+            call,
+            source: source.into(),
+        }
     }
 
     pub(crate) fn from_socket(err: io::Error) -> Self {

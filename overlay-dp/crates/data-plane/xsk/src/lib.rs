@@ -48,6 +48,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use rustix::net::sockopt::{xdp_mmap_offsets, xdp_statistics};
+
 use ring::{Consumer, Producer};
 use sys::Mapping;
 use umem::Frames;
@@ -108,7 +110,7 @@ impl Xsk {
         }
         // Kernels without this option take fewer frames per call.
         let _ = sys::set_tx_budget(fd, config.tx_ring);
-        let at = sys::mmap_offsets(fd).map_err(XskError::os("XDP_MMAP_OFFSETS"))?;
+        let at = xdp_mmap_offsets(fd).map_err(XskError::os("XDP_MMAP_OFFSETS"))?;
         let map = XskError::os("mmap of a ring");
         let fill = Producer::map(fd, sys::PGOFF_FILL, &at.fr, half_ring).map_err(&map)?;
         let completion =
@@ -144,18 +146,19 @@ impl Xsk {
     }
 
     /// The kernel's counters for this socket, and the number of entries that this crate ignored.
+    /// Counters that an older kernel doesn't have stay 0.
     ///
     /// # Errors
     /// Returns [`XskError::Os`] if the kernel refuses the query.
     pub fn statistics(&self) -> Result<Statistics, XskError> {
-        let kernel = sys::statistics(self.as_fd()).map_err(XskError::os("XDP_STATISTICS"))?;
+        let kernel = xdp_statistics(self.as_fd()).map_err(XskError::os("XDP_STATISTICS"))?;
         Ok(Statistics {
             rx_dropped: kernel.rx_dropped,
-            rx_ring_full: kernel.rx_ring_full,
-            rx_fill_ring_empty: kernel.rx_fill_ring_empty_descs,
+            rx_ring_full: kernel.rx_ring_full.unwrap_or(0),
+            rx_fill_ring_empty: kernel.rx_fill_ring_empty_descs.unwrap_or(0),
             rx_invalid_descs: kernel.rx_invalid_descs,
             tx_invalid_descs: kernel.tx_invalid_descs,
-            tx_ring_empty: kernel.tx_ring_empty_descs,
+            tx_ring_empty: kernel.tx_ring_empty_descs.unwrap_or(0),
             ignored_rx_descs: self.rx.ignored(),
             ignored_completions: self.tx.ignored(),
         })
@@ -206,16 +209,14 @@ fn register_umem(fd: BorrowedFd<'_>, umem: &Mapping, frame_size: u32) -> Result<
     result.map_err(|err| match full(&err) {
         true => XskError::Memlock {
             needed: umem.len() as u64,
-            limit: sys::memlock_limit(),
+            limit: sys::memlock_limit().unwrap_or(u64::MAX),
         },
         false => XskError::os("XDP_UMEM_REG")(err),
     })
 }
 
 fn bind_when_free(fd: BorrowedFd<'_>, config: &XskConfig) -> io::Result<()> {
-    // Copy mode is the only one that a veth supports.
-    let flags = libc::XDP_COPY | libc::XDP_USE_NEED_WAKEUP;
-    let bind = || sys::bind(fd, config.ifindex, config.queue, flags);
+    let bind = || sys::bind(fd, config.ifindex, config.queue);
     for _ in 0..BUSY_RETRIES {
         match bind() {
             Err(err) if err.raw_os_error() == Some(libc::EBUSY) => thread::sleep(BUSY_RETRY),

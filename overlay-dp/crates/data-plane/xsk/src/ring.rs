@@ -10,6 +10,8 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
+use rustix::net::xdp::XdpRingOffset;
+
 use crate::sys::Mapping;
 
 /// A type that a slot can hold.
@@ -40,7 +42,7 @@ unsafe impl<T: Slot> Send for Ring<T> {}
 unsafe impl<T: Slot> Sync for Ring<T> {}
 
 impl<T: Slot> Ring<T> {
-    fn new(memory: Mapping, at: &libc::xdp_ring_offset, size: u32) -> io::Result<Self> {
+    fn new(memory: Mapping, at: &XdpRingOffset, size: u32) -> io::Result<Self> {
         assert!(size.is_power_of_two(), "a ring's size is a power of two");
         let base = memory.base();
         let locate = |offset: u64, len: usize, align: usize| {
@@ -54,10 +56,12 @@ impl<T: Slot> Ring<T> {
             Ok(unsafe { base.add(offset) })
         };
         let index = |offset| locate(offset, size_of::<AtomicU32>(), align_of::<AtomicU32>());
+        let too_old =
+            || io::Error::other("the kernel's rings have no flags: run Linux 5.4 or newer");
         Ok(Self {
             producer: index(at.producer)?.cast(),
             consumer: index(at.consumer)?.cast(),
-            flags: index(at.flags)?.cast(),
+            flags: index(at.flags.ok_or_else(too_old)?)?.cast(),
             slots: locate(at.desc, size as usize * size_of::<T>(), align_of::<T>())?.cast(),
             size,
             _memory: memory,
@@ -67,7 +71,7 @@ impl<T: Slot> Ring<T> {
     fn map(
         fd: BorrowedFd<'_>,
         pgoff: libc::off_t,
-        at: &libc::xdp_ring_offset,
+        at: &XdpRingOffset,
         size: u32,
     ) -> io::Result<Self> {
         let slots = size as usize * size_of::<T>();
@@ -127,7 +131,7 @@ impl<T: Slot> Producer<T> {
     pub(crate) fn map(
         fd: BorrowedFd<'_>,
         pgoff: libc::off_t,
-        at: &libc::xdp_ring_offset,
+        at: &XdpRingOffset,
         size: u32,
     ) -> io::Result<Self> {
         Ring::map(fd, pgoff, at, size).map(Self::new)
@@ -193,7 +197,7 @@ impl<T: Slot> Consumer<T> {
     pub(crate) fn map(
         fd: BorrowedFd<'_>,
         pgoff: libc::off_t,
-        at: &libc::xdp_ring_offset,
+        at: &XdpRingOffset,
         size: u32,
     ) -> io::Result<Self> {
         Ring::map(fd, pgoff, at, size).map(Self::new)

@@ -1,13 +1,14 @@
 //! System calls and mappings. Every function here is safe to call with any argument.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
 use libc::{c_int, c_void, off_t, socklen_t};
-
-/// Same on every architecture, but libc has it for glibc only.
-const AF_XDP: c_int = 44;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::xdp::{SocketAddrXdp, SocketAddrXdpFlags};
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socket_with};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub(crate) const PGOFF_RX: off_t = libc::XDP_PGOFF_RX_RING;
 pub(crate) const PGOFF_TX: off_t = libc::XDP_PGOFF_TX_RING;
@@ -98,10 +99,8 @@ pub(crate) fn page_size() -> usize {
 }
 
 pub(crate) fn socket() -> io::Result<OwnedFd> {
-    // SAFETY: no preconditions.
-    let fd = check(unsafe { libc::socket(AF_XDP, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) })?;
-    // SAFETY: a descriptor just opened, which nothing else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    let (family, flags) = (AddressFamily::XDP, SocketFlags::CLOEXEC);
+    Ok(socket_with(family, SocketType::RAW, flags, None)?)
 }
 
 /// Registers memory with the kernel, which from now on writes to the frames in the fill ring. The
@@ -134,114 +133,42 @@ pub(crate) fn set_tx_budget(fd: BorrowedFd<'_>, frames: u32) -> io::Result<()> {
     setsockopt(fd, XDP_MAX_TX_SKB_BUDGET, &frames)
 }
 
-pub(crate) fn mmap_offsets(fd: BorrowedFd<'_>) -> io::Result<libc::xdp_mmap_offsets> {
-    let none = || libc::xdp_ring_offset {
-        producer: 0,
-        consumer: 0,
-        desc: 0,
-        flags: 0,
-    };
-    let zero = libc::xdp_mmap_offsets {
-        rx: none(),
-        tx: none(),
-        fr: none(),
-        cr: none(),
-    };
-    let (offsets, len) = getsockopt(fd, libc::XDP_MMAP_OFFSETS, zero)?;
-    if len < size_of::<libc::xdp_mmap_offsets>() {
-        return Err(io::Error::other(
-            "the kernel's rings have no flags: run Linux 5.4 or newer",
-        ));
-    }
-    Ok(offsets)
-}
-
-/// Counters that an older kernel doesn't have stay 0.
-pub(crate) fn statistics(fd: BorrowedFd<'_>) -> io::Result<libc::xdp_statistics> {
-    let zero = libc::xdp_statistics {
-        rx_dropped: 0,
-        rx_invalid_descs: 0,
-        tx_invalid_descs: 0,
-        rx_ring_full: 0,
-        rx_fill_ring_empty_descs: 0,
-        tx_ring_empty_descs: 0,
-    };
-    getsockopt(fd, libc::XDP_STATISTICS, zero).map(|(statistics, _)| statistics)
-}
-
-pub(crate) fn bind(fd: BorrowedFd<'_>, ifindex: u32, queue: u32, flags: u16) -> io::Result<()> {
-    let addr = libc::sockaddr_xdp {
-        sxdp_family: AF_XDP as u16,
-        sxdp_flags: flags,
-        sxdp_ifindex: ifindex,
-        sxdp_queue_id: queue,
-        sxdp_shared_umem_fd: 0,
-    };
-    let len = size_of_val(&addr) as socklen_t;
-    // SAFETY: the pointer and length describe `addr`, which outlives the call.
-    check(unsafe { libc::bind(fd.as_raw_fd(), (&raw const addr).cast(), len) }).map(drop)
+pub(crate) fn bind(fd: BorrowedFd<'_>, ifindex: u32, queue: u32) -> io::Result<()> {
+    // Copy mode is the only one that a veth supports.
+    let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
+    let address = SocketAddrXdp::new(flags, ifindex, queue);
+    Ok(rustix::net::bind(fd, &address)?)
 }
 
 /// Makes the kernel look at the TX ring.
 pub(crate) fn kick_tx(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let flags = libc::MSG_DONTWAIT;
-    // SAFETY: a null buffer of length 0 and no address: nothing is read.
-    let sent = unsafe { libc::sendto(fd.as_raw_fd(), ptr::null(), 0, flags, ptr::null(), 0) };
-    if sent < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    rustix::net::send(fd, &[], SendFlags::DONTWAIT)?;
+    Ok(())
 }
 
 /// Makes the kernel look at the fill ring. poll does this on every kernel, recvfrom only since 5.11.
 pub(crate) fn kick_rx(fd: BorrowedFd<'_>) {
-    let mut poll = libc::pollfd {
-        fd: fd.as_raw_fd(),
-        events: libc::POLLIN,
-        revents: 0,
-    };
-    // SAFETY: one pollfd, which outlives the call; a timeout of 0 does not wait. Its result does not
-    // matter: the next receive looks at the flag again.
-    unsafe { libc::poll(&raw mut poll, 1, 0) };
+    let no_wait = Timespec::default();
+    // The result does not matter: the next receive looks at the flag again.
+    let _ = poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&no_wait));
 }
 
 /// Raises RLIMIT_MEMLOCK as far as this process may. Returns whether it is unlimited now.
 pub fn raise_memlock() -> bool {
-    let unlimited = libc::rlimit {
-        rlim_cur: libc::RLIM_INFINITY,
-        rlim_max: libc::RLIM_INFINITY,
+    let raise_to = |maximum: Option<u64>| {
+        let current = maximum;
+        setrlimit(Resource::Memlock, Rlimit { current, maximum })
     };
-    if set_memlock(&unlimited).is_err()
-        && let Ok(limit) = memlock()
-    {
+    if raise_to(None).is_err() {
         // If this fails, the call that needs the memory reports it.
-        let _ = set_memlock(&libc::rlimit {
-            rlim_cur: limit.rlim_max,
-            ..limit
-        });
+        let _ = raise_to(getrlimit(Resource::Memlock).maximum);
     }
-    memlock_limit() == libc::RLIM_INFINITY
+    memlock_limit().is_none()
 }
 
-/// The limit for locked memory, in bytes.
-pub(crate) fn memlock_limit() -> u64 {
-    memlock().map_or(0, |limit| limit.rlim_cur)
-}
-
-fn memlock() -> io::Result<libc::rlimit> {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: the kernel writes one rlimit, to one that outlives the call.
-    check(unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut limit) })?;
-    Ok(limit)
-}
-
-fn set_memlock(limit: &libc::rlimit) -> io::Result<()> {
-    // SAFETY: the kernel reads one rlimit from a valid reference.
-    check(unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, limit) }).map(drop)
+/// The limit for locked memory in bytes, if there is one.
+pub(crate) fn memlock_limit() -> Option<u64> {
+    getrlimit(Resource::Memlock).current
 }
 
 fn setsockopt<T>(fd: BorrowedFd<'_>, option: c_int, value: &T) -> io::Result<()> {
@@ -250,31 +177,13 @@ fn setsockopt<T>(fd: BorrowedFd<'_>, option: c_int, value: &T) -> io::Result<()>
         size_of::<T>() as socklen_t,
     );
     // SAFETY: the pointer and length describe `value`, a borrow which outlives the call.
-    check(unsafe { libc::setsockopt(fd.as_raw_fd(), libc::SOL_XDP, option, value, len) }).map(drop)
+    check(unsafe { libc::setsockopt(fd.as_raw_fd(), libc::SOL_XDP, option, value, len) })
 }
 
-/// Reads an option into `value`. Returns it with the number of bytes that the kernel wrote.
-fn getsockopt<T: Integers>(fd: BorrowedFd<'_>, opt: c_int, mut value: T) -> io::Result<(T, usize)> {
-    let mut len = size_of::<T>() as socklen_t;
-    let to = (&raw mut value).cast::<c_void>();
-    // SAFETY: the kernel writes at most `len` bytes, the size of `value`, which outlives the call,
-    // and any bytes are a valid `T`.
-    check(unsafe { libc::getsockopt(fd.as_raw_fd(), libc::SOL_XDP, opt, to, &raw mut len) })?;
-    Ok((value, len as usize))
-}
-
-/// # Safety
-/// Every bit pattern must be a valid value.
-unsafe trait Integers {}
-// SAFETY: a repr(C) struct of integers.
-unsafe impl Integers for libc::xdp_mmap_offsets {}
-// SAFETY: a repr(C) struct of integers.
-unsafe impl Integers for libc::xdp_statistics {}
-
-fn check(result: c_int) -> io::Result<c_int> {
+fn check(result: c_int) -> io::Result<()> {
     if result < 0 {
         Err(io::Error::last_os_error())
     } else {
-        Ok(result)
+        Ok(())
     }
 }

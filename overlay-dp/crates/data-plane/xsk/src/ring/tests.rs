@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 
-const LAYOUT: libc::xdp_ring_offset = libc::xdp_ring_offset {
+const LAYOUT: XdpRingOffset = XdpRingOffset {
     producer: 0,
     consumer: 64,
     desc: 192,
-    flags: 128,
+    flags: Some(128),
 };
 
 /// The other side of a ring.
@@ -171,20 +171,23 @@ fn indices_that_cannot_be_are_not_followed() {
 fn a_layout_outside_of_the_mapping_is_refused() {
     let good = LAYOUT;
     for bad in [
-        libc::xdp_ring_offset {
+        XdpRingOffset {
             producer: 65536,
             ..good
         },
-        libc::xdp_ring_offset {
+        XdpRingOffset {
             consumer: u64::MAX,
             ..good
         },
-        libc::xdp_ring_offset { flags: 2, ..good },
-        libc::xdp_ring_offset {
+        XdpRingOffset {
+            flags: Some(2),
+            ..good
+        },
+        XdpRingOffset {
             desc: 65536 - 8,
             ..good
         },
-        libc::xdp_ring_offset { desc: 196, ..good },
+        XdpRingOffset { desc: 196, ..good },
     ] {
         let memory = Mapping::anonymous(65536).unwrap();
         assert!(Ring::<u64>::new(memory, &bad, 8).is_err());
