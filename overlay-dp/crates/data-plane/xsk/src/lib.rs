@@ -50,7 +50,7 @@ use std::time::Duration;
 
 use rustix::net::sockopt::{xdp_mmap_offsets, xdp_statistics};
 
-use ring::{Consumer, Producer};
+use ring::{Consumer, Producer, Ring};
 use sys::Mapping;
 use umem::Frames;
 
@@ -112,17 +112,17 @@ impl Xsk {
         let _ = sys::set_tx_budget(fd, config.tx_ring);
         let at = xdp_mmap_offsets(fd).map_err(XskError::os("XDP_MMAP_OFFSETS"))?;
         let map = XskError::os("mmap of a ring");
-        let fill = Producer::map(fd, sys::PGOFF_FILL, &at.fr, half_ring).map_err(&map)?;
-        let completion =
-            Consumer::map(fd, sys::PGOFF_COMPLETION, &at.cr, half_ring).map_err(&map)?;
-        let rx_ring = Consumer::map(fd, sys::PGOFF_RX, &at.rx, config.rx_ring).map_err(&map)?;
-        let tx_ring = Producer::map(fd, sys::PGOFF_TX, &at.tx, config.tx_ring).map_err(&map)?;
+        let fill = Ring::map(fd, sys::PGOFF_FILL, &at.fr, half_ring).map_err(&map)?;
+        let completion = Ring::map(fd, sys::PGOFF_COMPLETION, &at.cr, half_ring).map_err(&map)?;
+        let rx_ring = Ring::map(fd, sys::PGOFF_RX, &at.rx, config.rx_ring).map_err(&map)?;
+        let tx_ring = Ring::map(fd, sys::PGOFF_TX, &at.tx, config.tx_ring).map_err(&map)?;
 
+        let (rx_ring, fill) = (Consumer::new(rx_ring), Producer::new(fill));
         let rx = Rx::new(Arc::clone(&socket), rx_ring, fill, rx_frames);
         let tx = Tx::new(
             Arc::clone(&socket),
-            tx_ring,
-            completion,
+            Producer::new(tx_ring),
+            Consumer::new(completion),
             tx_frames,
             config.ifindex,
         );

@@ -26,7 +26,7 @@ unsafe impl Slot for libc::xdp_desc {}
 
 /// A mapped ring. Its pointers point into `_memory` and stay valid while it lives.
 #[derive(Debug)]
-struct Ring<T> {
+pub(crate) struct Ring<T> {
     producer: NonNull<AtomicU32>,
     consumer: NonNull<AtomicU32>,
     flags: NonNull<AtomicU32>,
@@ -68,7 +68,7 @@ impl<T: Slot> Ring<T> {
         })
     }
 
-    fn map(
+    pub(crate) fn map(
         fd: BorrowedFd<'_>,
         pgoff: libc::off_t,
         at: &XdpRingOffset,
@@ -128,16 +128,7 @@ pub(crate) struct Producer<T> {
 }
 
 impl<T: Slot> Producer<T> {
-    pub(crate) fn map(
-        fd: BorrowedFd<'_>,
-        pgoff: libc::off_t,
-        at: &XdpRingOffset,
-        size: u32,
-    ) -> io::Result<Self> {
-        Ring::map(fd, pgoff, at, size).map(Self::new)
-    }
-
-    fn new(ring: Ring<T>) -> Self {
+    pub(crate) fn new(ring: Ring<T>) -> Self {
         let head = ring.producer().load(Ordering::Relaxed);
         let consumed = ring.consumer().load(Ordering::Acquire);
         Self {
@@ -194,16 +185,7 @@ pub(crate) struct Consumer<T> {
 }
 
 impl<T: Slot> Consumer<T> {
-    pub(crate) fn map(
-        fd: BorrowedFd<'_>,
-        pgoff: libc::off_t,
-        at: &XdpRingOffset,
-        size: u32,
-    ) -> io::Result<Self> {
-        Ring::map(fd, pgoff, at, size).map(Self::new)
-    }
-
-    fn new(ring: Ring<T>) -> Self {
+    pub(crate) fn new(ring: Ring<T>) -> Self {
         let tail = ring.consumer().load(Ordering::Relaxed);
         Self {
             ring,
