@@ -46,10 +46,8 @@ pub struct HostInfo {
     /// Its last known version of overlay-dp.
     pub version: Option<String>,
     /// Whether that version is too old for newer features, which wait until all hosts support them.
-    #[serde(default)]
     pub outdated: bool,
     /// Its faults, as far as the host that answers this request knows them.
-    #[serde(default)]
     pub problems: Vec<String>,
 }
 
@@ -123,27 +121,21 @@ pub struct ClusterInfo {
     /// How many more managers may fail before the quorum is lost.
     pub may_fail: usize,
     /// The names of the managers that don't answer the leader.
-    #[serde(default)]
     pub silent: Vec<String>,
     /// See [`Status::cluster_problems`](crate::Status::cluster_problems).
-    #[serde(default)]
     pub problems: Vec<String>,
     /// The newest backup that this host has made by itself, if it is a manager.
     pub backup: Option<BackupInfo>,
     /// Managers that can't store changes, for example because of a full disk, by name, with the
     /// reason. They count as failed.
-    #[serde(default)]
     pub broken: BTreeMap<String, String>,
     /// The hosts whose cluster state the managers' history doesn't include.
-    #[serde(default)]
     pub conflicts: Vec<Conflict>,
     /// What the last restore or recovery on this host has done, since its agent started.
     pub last_recovery: Option<Recovery>,
     /// Whether `cluster rotate-ca` has begun and not ended, so that two CAs are trusted.
-    #[serde(default)]
     pub rotating_ca: bool,
     /// Whether `cluster encryption` is on.
-    #[serde(default)]
     pub encryption: bool,
     /// NAT traversal, if it is on.
     pub nat_traversal: Option<crate::nat_traversal::NatTraversalInfo>,

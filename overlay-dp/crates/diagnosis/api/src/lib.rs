@@ -446,32 +446,23 @@ pub struct Status {
     /// Drops since the data path was made, by reason.
     pub drops: BTreeMap<String, u64>,
     /// What became of questions for names since the agent started.
-    #[serde(default)]
     pub names: BTreeMap<String, u64>,
     /// How full the data path's conntrack table is.
-    #[serde(default)]
     pub conntrack: ConntrackStatus,
     /// The number of endpoints that the data path's forwarding table has room for.
-    #[serde(default)]
     pub fdb_capacity: u32,
     /// Writes to BPF maps that have failed, and are tried again.
-    #[serde(default)]
     pub map_backlog: usize,
     /// The hosts whose cluster state the managers' history doesn't include.
-    #[serde(default)]
     pub conflicts: Vec<admin::Conflict>,
     /// Hosts of the cluster in whose place an agent with another CA answers, and other clusters that
     /// take this host for theirs, each with its remedy.
-    #[serde(default)]
     pub cluster_problems: Vec<String>,
     /// What keeps Docker Swarm on this host from working with the cluster, each with its remedy.
-    #[serde(default)]
     pub swarm_problems: Vec<String>,
     /// What keeps the policies in the labels of this host's containers from working, each with its remedy.
-    #[serde(default)]
     pub policy_problems: Vec<String>,
     /// All that the agent knows to be wrong without a check. The four fields above are selections of these.
-    #[serde(default)]
     pub findings: Vec<findings::Finding>,
 }
 
@@ -485,7 +476,6 @@ pub struct UplinkStatus {
     /// What is wrong with it, if anything.
     pub problem: Option<String>,
     /// Whether it has tc ingress filters, which tunnel packets bypass.
-    #[serde(default)]
     pub has_ingress_filters: bool,
     /// The kind of its shaping qdisc, if it has one that containers' frames bypass with XDP.
     pub bypassed_qdisc: Option<String>,

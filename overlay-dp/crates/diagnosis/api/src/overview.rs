@@ -37,7 +37,6 @@ pub struct Overview {
     /// Containers on all hosts: those of networks attached to this host, or of all networks.
     pub containers: Vec<ContainerInfo>,
     /// All services.
-    #[serde(default)]
     pub services: Vec<ServiceInfo>,
     /// Traffic of this host's containers.
     pub traffic: Vec<PortTraffic>,

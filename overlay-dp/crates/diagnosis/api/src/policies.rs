@@ -30,7 +30,6 @@ pub struct PolicyInfo {
     /// Set if it comes from a label.
     pub owner: Option<PolicyOwner>,
     /// In a list: the networks of other drivers that its containers are also on. Peers there aren't filtered.
-    #[serde(default)]
     pub unfiltered_networks: Vec<String>,
     /// Whether its network was removed, and it waits for the next one with that name. The VNI is then the former one.
     #[serde(default)]

@@ -53,7 +53,6 @@ pub struct SwarmInfo {
     /// The hosts' addresses at which a port answers, by the port. Others answer at all of them.
     pub bind: Vec<(u16, Vec<IpNetwork>)>,
     /// The names of its other networks, in the order of [`ServiceInfo::vips`]. Without VIPs, they are those of its tasks.
-    #[serde(default)]
     pub other_networks: Vec<String>,
 }
 

@@ -77,14 +77,12 @@ pub struct Trace {
     pub arrives: bool,
     /// The results for each task of a receiving or sending service, and for each host of a published port.
     /// [`Trace::arrives`] includes them.
-    #[serde(default)]
     pub paths: Vec<Path>,
     /// The receiving service. For a name that doesn't resolve, it is the one that was probably meant.
     pub service: Option<String>,
     /// The real connection, if one was asked for.
     pub connection: Option<Connection>,
     /// The result in one sentence, with the remedy.
-    #[serde(default)]
     pub conclusion: String,
 }
 
@@ -158,7 +156,6 @@ pub struct Step {
     /// What to do if the packet is lost here.
     pub advice: Option<String>,
     /// What could stop the packet here or later, but was not checked.
-    #[serde(default)]
     pub unchecked: Vec<String>,
     /// Why a connection fails here, as a clause for the conclusion. A good step may have one too, as when nothing listens.
     pub cause: Option<String>,

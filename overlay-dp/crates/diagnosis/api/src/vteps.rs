@@ -26,7 +26,6 @@ pub struct VtepInfo {
     /// Largest IP packet that gets through in both directions, in bytes; absent until it is known.
     pub path_mtu: Option<u32>,
     /// Whether checksum offload works on the path to it.
-    #[serde(default)]
     pub checksums: ChecksumState,
     /// MAC of the next hop, if it is resolved.
     pub next_hop: Option<MacAddr>,
