@@ -225,12 +225,8 @@ pub(super) async fn encryption(
 /// Collects the managers' state.
 pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
     let control = ctx.cluster.control_now().await;
-    let members = ctx.cluster.members();
-    let managers = members.iter().filter(|m| m.host.manager);
-    let mut managers: Vec<HostInfo> = managers
-        .map(|m| host_info(ctx, control.leader, m))
-        .collect();
-    managers.sort_by(|a, b| compare_str(&a.name, &b.name).then(a.id.cmp(&b.id)));
+    let hosts = host_infos(ctx, control.leader);
+    let managers = Vec::from_iter(hosts.iter().filter(|host| host.manager).cloned());
     let (voters, broken, conflicts) = tokio::join!(
         quorum::of_leader(ctx, control.leader),
         quorum::broken_managers(ctx),
@@ -262,7 +258,7 @@ pub(super) async fn cluster_info(ctx: &Ctx) -> ClusterInfo {
         nat_traversal: nat_traversal::info(ctx).await,
         last_recovery: recovery::last(ctx),
         version: control.version.to_string(),
-        hosts: members.len(),
+        hosts: hosts.len(),
         networks: ctx.cluster.networks().len(),
         managers,
     }

@@ -113,11 +113,11 @@ async fn free_name(
     let Some(host) = ctx.cluster.whose_name(network.vni, &name).await else {
         return Ok(name);
     };
-    let hosts = ctx.host_names();
+    let host = ctx.cluster.state(|state| state.host(host).cloned());
     let taken = format!(
         "the name '{name}' is taken on '{}' by a container on host '{}'",
         network.name,
-        hosts.get(&host).map_or("?", |h| h.name.as_str()),
+        host.as_ref().map_or("?", |host| host.name.as_str()),
     );
     for other in names::fallbacks(ask, &name) {
         if ctx.cluster.whose_name(network.vni, &other).await.is_none() {
@@ -162,10 +162,7 @@ fn not_here(ctx: &Ctx, name: &str, vni: Option<Vni>) -> anyhow::Error {
         .find(|(host, endpoint)| *host != me && is_same_name(&endpoint.name, name));
     match elsewhere {
         Some((host, _)) => {
-            let names = ctx.host_names();
-            let host = names
-                .get(&host)
-                .map_or_else(|| host.to_string(), |h| h.name.clone());
+            let host = ctx.host_label(host);
             anyhow!("container '{name}' is on host '{host}': remove it there")
         }
         None => anyhow!("no container '{name}' on this host: see 'overlay-dp container ls'"),

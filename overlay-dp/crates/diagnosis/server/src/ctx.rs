@@ -9,7 +9,7 @@ use anyhow::Result;
 use futures_util::future::OptionFuture;
 use overlay_agent::{AgentHandle, ContainerPort};
 use overlay_api::{ContainerInfo, Instance, LocalContainer, NetworkInfo};
-use overlay_core::model::{Endpoint, Host, HostId, Ingress, Network, Vni};
+use overlay_core::model::{Endpoint, HostId, Ingress, Network, Vni};
 use overlay_docker::{Plugin, TaskCounts};
 
 use super::findings::LastVerify;
@@ -37,12 +37,9 @@ impl Deref for Ctx {
 }
 
 impl Ctx {
-    pub(super) fn host_names(&self) -> HashMap<HostId, Host> {
-        self.cluster
-            .members()
-            .into_iter()
-            .map(|m| (m.host.id, m.host))
-            .collect()
+    /// A host's name, or its id if it isn't known here.
+    pub fn host_label(&self, host: HostId) -> String {
+        self.cluster.state(|state| state.host_label(host))
     }
 
     /// On a manager of Swarm, the replicas of its services, by name.
@@ -76,7 +73,6 @@ impl Ctx {
         network: &Network,
         ports: &LocalPorts,
     ) -> Vec<ContainerInfo> {
-        let hosts = self.host_names();
         let me = self.cluster.me().id;
         let mut list: Vec<ContainerInfo> = self
             .cluster
@@ -89,9 +85,7 @@ impl Ctx {
                     true => ports.get(&(endpoint.vni, endpoint.name.clone())).cloned(),
                     false => None,
                 };
-                let name = hosts
-                    .get(&host)
-                    .map_or_else(|| host.to_string(), |h| h.name.clone());
+                let name = self.host_label(host);
                 let mut info = info(&endpoint, &network.name, host, name, local);
                 info.ready &= endpoint.service.is_none() || !self.reachability.is_silent(host);
                 info

@@ -14,12 +14,11 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the managers say about their disks and their history.
 pub async fn ask_managers(ctx: &Ctx) -> Vec<Finding> {
-    let name = |id| ctx.cluster.state(|state| state.host_label(id));
     let (broken, conflicts) = tokio::join!(quorum::broken_managers(ctx), recovery::conflicts(ctx));
     let mut all = Vec::new();
     for (id, problem) in broken {
         let problem = format!("can't store changes, so it does not count: {problem}");
-        let subject = format!("manager {} ({id})", name(id));
+        let subject = format!("manager {} ({id})", ctx.host_label(id));
         all.push(Finding::new(Code::ManagerBroken, subject, problem).about(id));
     }
     for conflict in conflicts {
@@ -41,7 +40,7 @@ pub async fn ask_managers(ctx: &Ctx) -> Vec<Finding> {
 pub fn known(ctx: &Ctx) -> Vec<Finding> {
     let mut all = Vec::new();
     for (host, problem) in ctx.lans.collisions() {
-        let subject = format!("host {}", ctx.cluster.state(|state| state.host_label(host)));
+        let subject = format!("host {}", ctx.host_label(host));
         all.push(Finding::new(Code::SubnetCollision, subject, problem).about(host));
     }
     if ctx.cluster.is_rotating_ca() {

@@ -24,11 +24,7 @@ pub struct LocatedEndpoint {
 impl LocatedEndpoint {
     /// Its name, with its host's.
     pub fn describe(&self, ctx: &Ctx) -> String {
-        format!(
-            "{} on {}",
-            self.endpoint.name,
-            ctx.cluster.state(|state| state.host_label(self.host))
-        )
+        format!("{} on {}", self.endpoint.name, ctx.host_label(self.host))
     }
 
     /// Whether its service gives it new connections.

@@ -483,7 +483,7 @@ impl<'a> Walk<'a> {
         match peer::request::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
             Ok(steps) => self.steps.extend(steps),
             Err(error) => {
-                let name = self.ctx.cluster.state(|state| state.host_label(host));
+                let name = self.ctx.host_label(host);
                 let step = Step::new(&name, "agent", false, format!("{error:#}"));
                 self.steps.push(step.advice(
                     "its data path may still deliver the packet, but without its agent that can't \
