@@ -7,18 +7,13 @@ use overlay_agent::{Attach, Placement, Steps};
 use overlay_api::{ContainerAdd, ContainerInfo, ContainerRemove};
 use overlay_core::model::{Network, Vni, is_same_name};
 
-use super::ctx::{Ctx, info};
+use super::ctx::Ctx;
 use super::existing::{self, IfNotExists};
 use super::names;
 use super::server::{Answer, Body};
 
 pub(super) async fn containers(State(ctx): State<Ctx>) -> Answer<Vec<ContainerInfo>> {
-    // Endpoints of networks without a container here must be asked for. Do so for all at once.
-    let (networks, ports) = (ctx.cluster.networks(), ctx.local_ports().await?);
-    let lists = networks
-        .iter()
-        .map(|network| ctx.containers_with(network, &ports));
-    Ok(Json(futures_util::future::join_all(lists).await.concat()))
+    Ok(Json(ctx.containers_in(&ctx.cluster.networks()).await?))
 }
 
 pub(super) async fn add(
@@ -30,7 +25,7 @@ pub(super) async fn add(
     let added = tokio::spawn(async move {
         let find = || async {
             let port = existing::container(&ctx, &ask).await?;
-            Ok(port.and_then(|port| ctx.infos_of(vec![port]).pop()))
+            Ok(port.map(|port| ctx.info_of(port)))
         };
         repeat
             .or_create(find, add_container(&ctx, ask.clone()))
@@ -81,7 +76,7 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         limit: ask.limit,
         ingress_limit: ask.ingress_limit,
         steps,
-        ..Attach::new(network.clone(), name, placement)
+        ..Attach::new(network, name, placement)
     };
     // podman's options belong to one container, so the next container's don't replace them.
     if let Some(attachment) = spec.attachment.as_ref().filter(|it| it.is_netavarks()) {
@@ -94,12 +89,9 @@ async fn add_container(ctx: &Ctx, ask: ContainerAdd) -> Result<ContainerInfo> {
         }
     }
     let (port, warning) = ctx.attach(spec).await?;
-    let me = ctx.cluster.me();
-    let endpoint = port.endpoint.clone();
-    let shown = Some(port.shown());
     Ok(ContainerInfo {
         warning,
-        ..info(&endpoint, &network.name, me.id, me.name, shown)
+        ..ctx.info_of(port)
     })
 }
 

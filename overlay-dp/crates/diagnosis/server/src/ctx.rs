@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use alphanumeric_sort::compare_str;
 use anyhow::Result;
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join_all};
 use overlay_agent::{AgentHandle, ContainerPort};
 use overlay_api::{ContainerInfo, Instance, LocalContainer, NetworkInfo};
 use overlay_core::model::{Endpoint, HostId, Ingress, Network, Vni};
@@ -15,7 +15,7 @@ use overlay_docker::{Plugin, TaskCounts};
 use super::findings::LastVerify;
 
 /// Details that only this host knows about its containers, by network and name.
-pub(super) type LocalPorts = HashMap<(Vni, String), LocalContainer>;
+type LocalPorts = HashMap<(Vni, String), LocalContainer>;
 
 /// What every handler has.
 #[derive(Clone)]
@@ -56,23 +56,23 @@ impl Ctx {
 
     /// All containers of a network, with more details about this host's own.
     pub async fn containers_of(&self, network: &Network) -> Result<Vec<ContainerInfo>> {
-        let ports = self.local_ports().await?;
-        Ok(self.containers_with(network, &ports).await)
+        self.containers_in(std::slice::from_ref(network)).await
     }
 
-    /// This host's ports, by network and name.
-    pub async fn local_ports(&self) -> Result<LocalPorts> {
+    /// The same for several networks. Endpoints of networks without a container here must be asked for,
+    /// which is done for all at once.
+    pub async fn containers_in(&self, networks: &[Network]) -> Result<Vec<ContainerInfo>> {
         let ports = self.ports().await?.into_iter();
-        Ok(ports
+        let ports: LocalPorts = ports
             .map(|p| ((p.endpoint.vni, p.endpoint.name.clone()), p.shown()))
-            .collect())
+            .collect();
+        let lists = networks
+            .iter()
+            .map(|network| self.containers_with(network, &ports));
+        Ok(join_all(lists).await.concat())
     }
 
-    pub async fn containers_with(
-        &self,
-        network: &Network,
-        ports: &LocalPorts,
-    ) -> Vec<ContainerInfo> {
+    async fn containers_with(&self, network: &Network, ports: &LocalPorts) -> Vec<ContainerInfo> {
         let me = self.cluster.me().id;
         let mut list: Vec<ContainerInfo> = self
             .cluster
@@ -97,19 +97,14 @@ impl Ctx {
 
     /// Describes ports of this host.
     pub fn infos_of(&self, ports: Vec<ContainerPort>) -> Vec<ContainerInfo> {
-        let me = self.cluster.me();
-        let one = |port: ContainerPort| {
-            let network = self.network_name(port.endpoint.vni);
-            let endpoint = port.endpoint.clone();
-            info(
-                &endpoint,
-                &network,
-                me.id,
-                me.name.clone(),
-                Some(port.shown()),
-            )
-        };
-        ports.into_iter().map(one).collect()
+        ports.into_iter().map(|port| self.info_of(port)).collect()
+    }
+
+    /// Describes a port of this host.
+    pub fn info_of(&self, port: ContainerPort) -> ContainerInfo {
+        let (me, endpoint) = (self.cluster.me(), port.endpoint.clone());
+        let network = self.network_name(endpoint.vni);
+        info(&endpoint, &network, me.id, me.name, Some(port.shown()))
     }
 
     /// Who serves the published ports of a network of Swarm.
@@ -148,7 +143,7 @@ impl Ctx {
 }
 
 /// Describes an endpoint.
-pub(super) fn info(
+fn info(
     endpoint: &Endpoint,
     network: &str,
     host: HostId,

@@ -71,7 +71,6 @@ pub(super) async fn gather(ctx: &Ctx, all: bool) -> Result<Overview> {
 
 /// Returns all networks, and the containers of the attached ones, or with `all` of every network.
 async fn networks(ctx: &Ctx, all: bool) -> Result<(Vec<NetworkInfo>, Vec<ContainerInfo>)> {
-    let ports = ctx.local_ports().await?;
     let known = ctx.cluster.networks();
     let (mut infos, mut asked) = (Vec::new(), Vec::new());
     for network in known {
@@ -81,10 +80,7 @@ async fn networks(ctx: &Ctx, all: bool) -> Result<(Vec<NetworkInfo>, Vec<Contain
         }
         infos.push(info);
     }
-    let lists = asked
-        .iter()
-        .map(|network| ctx.containers_with(network, &ports));
-    let containers = join_all(lists).await.concat();
+    let containers = ctx.containers_in(&asked).await?;
     infos.sort_by(|a, b| compare_str(&a.name, &b.name));
     Ok((infos, containers))
 }
