@@ -31,6 +31,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore};
 
@@ -55,6 +56,16 @@ const FRESH: Duration = Duration::from_secs(1);
 
 /// The same for the connections and the health, which take requests to all hosts.
 const ALL_HOSTS_FRESH: Duration = Duration::from_secs(4);
+
+/// The page's files, each with its path and its media type.
+const FILES: [(&str, &str, &str); 5] = [
+    ("/", "text/html", include_str!("web/index.html")),
+    ("/style.css", "text/css", include_str!("web/style.css")),
+    ("/page.js", SCRIPT, include_str!("web/page.js")),
+    ("/services.js", SCRIPT, include_str!("web/services.js")),
+    ("/picture.js", SCRIPT, include_str!("web/picture.js")),
+];
+const SCRIPT: &str = "text/javascript";
 
 /// The listening socket.
 pub struct Web {
@@ -142,32 +153,16 @@ struct Shared {
 
 /// The latest answer, and when it was made. Requests within [`FRESH`] get the same one, so many
 /// viewers cost as much as one.
-type Kept = Mutex<Option<(Instant, HeaderValue, Bytes)>>;
+type Kept = Mutex<Option<(Instant, Bytes)>>;
 
 impl ForRequest for Shared {}
 
 fn router(ctx: Ctx, visitors: Arc<Visitors>) -> Router {
-    Router::new()
-        .route(
-            "/",
-            get(|| part("text/html", include_str!("web/index.html"))),
-        )
-        .route(
-            "/style.css",
-            get(|| part("text/css", include_str!("web/style.css"))),
-        )
-        .route(
-            "/page.js",
-            get(|| part("text/javascript", include_str!("web/page.js"))),
-        )
-        .route(
-            "/services.js",
-            get(|| part("text/javascript", include_str!("web/services.js"))),
-        )
-        .route(
-            "/picture.js",
-            get(|| part("text/javascript", include_str!("web/picture.js"))),
-        )
+    let mut router = Router::<Shared>::new();
+    for (path, kind, text) in FILES {
+        router = router.route(path, get(move || part(kind, text)));
+    }
+    router
         .route("/api/health", get(serve_health))
         .route("/api/connections", get(serve_connections))
         .route("/api/overview", get(overview_kept))
@@ -190,54 +185,46 @@ async fn part(kind: &'static str, text: &'static str) -> Response {
 }
 
 async fn overview_kept(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    kept(&shared.overview, FRESH, async {
-        let overview = overview::gather(&shared.ctx, true).await?;
-        let json = serde_json::to_vec(&overview)?;
-        Ok((HeaderValue::from_static("application/json"), json.into()))
-    })
-    .await
+    kept_json(&shared.overview, FRESH, overview::gather(&shared.ctx, true)).await
 }
 
 async fn serve_connections(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    kept(&shared.connections, ALL_HOSTS_FRESH, async {
-        let json = serde_json::to_vec(&connections::gather(&shared.ctx).await?)?;
-        Ok((HeaderValue::from_static("application/json"), json.into()))
-    })
-    .await
+    let gather = connections::gather(&shared.ctx);
+    kept_json(&shared.connections, ALL_HOSTS_FRESH, gather).await
 }
 
 async fn serve_health(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    kept(&shared.health, ALL_HOSTS_FRESH, async {
-        let json = serde_json::to_vec(&health::gather(&shared.ctx).await)?;
-        Ok((HeaderValue::from_static("application/json"), json.into()))
-    })
-    .await
+    let gather = async { anyhow::Ok(health::gather(&shared.ctx).await) };
+    kept_json(&shared.health, ALL_HOSTS_FRESH, gather).await
 }
 
 async fn metrics_kept(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    kept(&shared.metrics, FRESH, async {
-        let kind = HeaderValue::from_static(metrics::OPEN_METRICS);
-        Ok((kind, metrics::text(&shared.ctx).await?.into()))
-    })
-    .await
+    let text = kept(&shared.metrics, FRESH, metrics::text(&shared.ctx)).await?;
+    Ok(([(CONTENT_TYPE, metrics::OPEN_METRICS)], text).into_response())
+}
+
+async fn kept_json<T: Serialize>(
+    latest: &Kept,
+    max_age: Duration,
+    gather: impl Future<Output = Result<T>>,
+) -> Result<Response, ApiError> {
+    let make = async { anyhow::Ok(serde_json::to_string(&gather.await?)?) };
+    let json = kept(latest, max_age, make).await?;
+    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }
 
 async fn kept(
-    kept: &Kept,
+    latest: &Kept,
     max_age: Duration,
-    make: impl Future<Output = Result<(HeaderValue, Bytes)>>,
-) -> Result<Response, ApiError> {
-    let mut kept = kept.lock().await;
-    let fresh = kept.as_ref().filter(|(at, ..)| at.elapsed() < max_age);
-    let (kind, bytes) = match fresh {
-        Some((_, kind, bytes)) => (kind.clone(), bytes.clone()),
-        None => {
-            let (kind, bytes) = make.await?;
-            *kept = Some((Instant::now(), kind.clone(), bytes.clone()));
-            (kind, bytes)
-        }
-    };
-    Ok(([(CONTENT_TYPE, kind)], bytes).into_response())
+    make: impl Future<Output = Result<String>>,
+) -> Result<Bytes> {
+    let mut latest = latest.lock().await;
+    if let Some((_, bytes)) = latest.as_ref().filter(|(at, _)| at.elapsed() < max_age) {
+        return Ok(bytes.clone());
+    }
+    let bytes = Bytes::from(make.await?);
+    *latest = Some((Instant::now(), bytes.clone()));
+    Ok(bytes)
 }
 
 /// Refuses requests for other sites' names, and adds security headers to answers.
