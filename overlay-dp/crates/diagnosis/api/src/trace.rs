@@ -176,6 +176,18 @@ impl Step {
         }
     }
 
+    /// Says what happens here.
+    pub fn says(mut self, text: impl Into<String>) -> Step {
+        self.says = text.into();
+        self
+    }
+
+    /// Says how the packet is lost here.
+    pub fn fails(mut self, text: impl Into<String>) -> Step {
+        self.good = false;
+        self.says(text)
+    }
+
     /// Adds a line of details.
     pub fn detail(mut self, line: impl Into<String>) -> Step {
         self.details.push(line.into());

@@ -228,10 +228,26 @@ fn both(result: &TestRunResult) -> Vec<String> {
     lines
 }
 
-/// Names the program if it could not be run, so that only the agent's tables have decided.
-fn untried(result: &TestRunResult) -> Option<String> {
-    let failed = result.programs.is_err();
-    failed.then(|| format!("the program {}", result.program))
+/// The step at which the program decides on a frame. If the program could not be run, so that only
+/// the agent's tables have decided, the step names it as unchecked.
+fn program_step(host: &str, at: &str, result: &TestRunResult) -> Step {
+    let mut step = Step::new(host, at, true, "");
+    step.details = both(result);
+    if result.programs.is_err() {
+        step = step.unchecked(format!("the program {}", result.program));
+    }
+    step
+}
+
+/// Why the frame is dropped, if it is. The tables only count if the program could not be run.
+fn drop_reason(result: &TestRunResult) -> Option<&'static str> {
+    match (&result.programs, &result.tables) {
+        (Ok(ProgramOutcome::Dropped(reasons)), _) => {
+            Some(reasons.first().copied().unwrap_or("unknown"))
+        }
+        (Err(_), TableOutcome::Dropped(reason)) => Some(*reason),
+        _ => None,
+    }
 }
 
 fn agree(outcome: &TableOutcome, tried: &ProgramOutcome) -> bool {

@@ -1,30 +1,23 @@
 //! What to do about a drop.
 
 use overlay_agent::{ContainerPort, TestRunResult};
-use overlay_api::trace::Trace;
+use overlay_api::trace::{Step, Trace};
 use overlay_common::counters::DropReason;
 use overlay_core::model::Network;
 
 /// The reasons for a frame from a MAC or an address that its sender doesn't own.
 const SPOOFED: [&str; 3] = ["spoofed-mac", "spoofed-ip", "spoofed-neighbour"];
 
-/// A step's text for a dropped frame.
-pub fn dropped(reason: &str, result: &TestRunResult) -> String {
+/// Completes the step at which a frame is dropped, with its cause for the conclusion.
+pub fn dropped(step: Step, reason: &str, result: &TestRunResult) -> Step {
     match &result.policy {
-        Some(policy) if reason == DropReason::Policy.name() => {
-            format!("dropped: {reason} ({policy})")
+        Some(policy) if reason == DropReason::Policy.name() => step
+            .fails(format!("dropped: {reason} ({policy})"))
+            .cause(format!("policies deny it ({policy})")),
+        _ => {
+            let cause = format!("{} drops it as {reason}", step.host);
+            step.fails(format!("dropped: {reason}")).cause(cause)
         }
-        _ => format!("dropped: {reason}"),
-    }
-}
-
-/// The same as a clause for the conclusion.
-pub fn drop_cause(host: &str, reason: &str, result: &TestRunResult) -> String {
-    match &result.policy {
-        Some(policy) if reason == DropReason::Policy.name() => {
-            format!("policies deny it ({policy})")
-        }
-        _ => format!("{host} drops it as {reason}"),
     }
 }
 

@@ -11,7 +11,7 @@ use overlay_api::trace::{Protocol, Step};
 use overlay_common::wire::{ETH_LEN, PROTO_TCP, PROTO_UDP};
 use overlay_core::model::{Endpoint, HostId, is_path_addr, is_public};
 
-use super::{Arrival, Flow, advice, both, socket, underlay, untried};
+use super::{Arrival, Flow, advice, drop_reason, program_step, socket, underlay};
 use crate::ctx::Ctx;
 
 /// Traces a frame that the host `from` would send to this one.
@@ -25,40 +25,22 @@ pub async fn arrive(ctx: &Ctx, from: HostId, mut arrival: Arrival) -> Result<Vec
         .context("the requesting host is not known here yet")?
         .host;
     translate(ctx, sender.vtep, &mut arrival.frame)?;
-    let here = ctx.cluster.me().name;
     let run = TestRun {
         port: None,
         sealed: arrival.sealed,
         frame: arrival.frame,
     };
     let result = ctx.test_run(run).await?;
-    let mut step = Step::new(&here, "uplink", true, "");
-    step.details = both(&result);
-    step.unchecked.extend(untried(&result));
-    let stops = |mut step: Step, says: String, reason: &str| {
-        step.good = false;
-        step.says = says;
-        vec![step.advice(advice::about(reason))]
-    };
+    let mut step = program_step(&ctx.cluster.me().name, "uplink", &result);
+    if let Some(reason) = drop_reason(&result) {
+        let step = advice::dropped(step, reason, &result);
+        return Ok(vec![step.advice(advice::about(reason))]);
+    }
     Ok(match (&result.programs, &result.tables) {
-        (Ok(ProgramOutcome::Dropped(reasons)), _) => {
-            let reason = reasons.first().copied().unwrap_or("unknown");
-            stops(
-                step.cause(advice::drop_cause(&here, reason, &result)),
-                advice::dropped(reason, &result),
-                reason,
-            )
+        (Ok(ProgramOutcome::Passed), _) => {
+            let step = step.fails("not an overlay frame: passed to the host's own stack");
+            vec![step.advice(advice::about("unknown"))]
         }
-        (Err(_), TableOutcome::Dropped(reason)) => stops(
-            step.cause(advice::drop_cause(&here, reason, &result)),
-            advice::dropped(reason, &result),
-            reason,
-        ),
-        (Ok(ProgramOutcome::Passed), _) => stops(
-            step,
-            "not an overlay frame: passed to the host's own stack".to_owned(),
-            "unknown",
-        ),
         (_, TableOutcome::Decapsulated(ifindex)) => {
             let ifindex = *ifindex;
             if let Ok(ProgramOutcome::ToAgent(reason)) = &result.programs {
@@ -82,11 +64,8 @@ pub async fn arrive(ctx: &Ctx, from: HostId, mut arrival: Arrival) -> Result<Vec
         }
         _ => {
             let reason = reason_for_agent(&result).unwrap_or("unknown");
-            stops(
-                step,
-                format!("the agent can't deliver it: {reason}"),
-                reason,
-            )
+            let step = step.fails(format!("the agent can't deliver it: {reason}"));
+            vec![step.advice(advice::about(reason))]
         }
     })
 }
@@ -178,7 +157,7 @@ async fn delivered(
     let up = link.as_ref().is_some_and(|link| link.up && link.carrier);
     let is_meant = to.is_none_or(|to| endpoint.ips.contains(&to));
     let at = format!("container {}", endpoint.name);
-    let step = Step::new(here, at, up && is_meant, "").detail(format!(
+    let step = Step::new(here, at, true, "").detail(format!(
         "port {}, interface {} in {}, addresses {}",
         local.port,
         local.ifname,
@@ -190,13 +169,10 @@ async fn delivered(
             .collect::<Vec<_>>()
             .join(" "),
     ));
-    let says = |mut step: Step, says: &str| {
-        step.says = says.to_owned();
-        step
-    };
     Ok(match (up, is_meant) {
-        (true, true) => says(step, "reaches its interface"),
-        (false, _) => says(step, "its interface is down")
+        (true, true) => step.says("reaches its interface"),
+        (false, _) => step
+            .fails("its interface is down")
             .cause(format!(
                 "the interface of {} on {here} is down",
                 endpoint.name
@@ -205,10 +181,12 @@ async fn delivered(
                 "set {} up in the container, or add the container again",
                 local.ifname
             )),
-        (true, false) => says(step, "it is for another address: the container drops it").advice(
-            "the sender's neighbour entry is out of date: run 'ip neigh flush dev eth0' in \
+        (true, false) => step
+            .fails("it is for another address: the container drops it")
+            .advice(
+                "the sender's neighbour entry is out of date: run 'ip neigh flush dev eth0' in \
                      the sending container",
-        ),
+            ),
     })
 }
 

@@ -126,11 +126,7 @@ async fn check_sender(
         Ok(ContainerExit::Known(_)) if is_stopped => {}
         Ok(ContainerExit::Known(step)) => {
             let says = step.explanation();
-            return vec![Step {
-                good: false,
-                says,
-                ..step
-            }];
+            return vec![step.fails(says)];
         }
         Ok(ContainerExit::Foreign(step)) => return vec![step],
         Err(error) => first.unchecked.push(format!(

@@ -16,7 +16,7 @@ use overlay_core::model::{MacAddr, Network};
 use super::arrive::deliver;
 use super::packet::{self, Ends};
 use super::resolve::{self, LocatedEndpoint};
-use super::{Arrival, Flow, PATIENCE, advice, both, underlay, untried};
+use super::{Arrival, Flow, PATIENCE, advice, both, drop_reason, program_step, underlay};
 use crate::ctx::Ctx;
 use crate::peers;
 
@@ -189,11 +189,7 @@ impl<'a> Walk<'a> {
         let good = problem.is_none();
         self.steps.push(match problem {
             None => step,
-            Some((says, advice)) => Step {
-                good: false,
-                says: says.to_owned(),
-                ..step.advice(advice)
-            },
+            Some((says, advice)) => step.fails(says).advice(advice),
         });
         Ok(good)
     }
@@ -236,19 +232,15 @@ impl<'a> Walk<'a> {
                 (Some(*mac), step)
             }
             (TableOutcome::Dropped(reason), _) => {
-                step.good = false;
-                step.says = format!("the query for {asked} is dropped: {reason}");
-                (
-                    None,
-                    step.advice(advice::for_sender(reason, self.port, self.network)),
-                )
+                let step = step.fails(format!("the query for {asked} is dropped: {reason}"));
+                let advice = advice::for_sender(reason, self.port, self.network);
+                (None, step.advice(advice))
             }
             _ => {
-                step.good = false;
-                step.says = format!("nobody on {} has {asked}", self.network.name);
-                step.cause = Some(format!(
-                    "{asked} is in the subnet of {}, where no container has it",
-                    self.network.name
+                let network = &self.network.name;
+                let step = step.fails(format!("nobody on {network} has {asked}"));
+                let step = step.cause(format!(
+                    "{asked} is in the subnet of {network}, where no container has it"
                 ));
                 let advice = format!(
                     "restart a client that has kept the address of a former container of {}, or if a \
@@ -267,20 +259,9 @@ impl<'a> Walk<'a> {
     async fn sent(&mut self, frame: Vec<u8>, to: Option<&LocatedEndpoint>) -> Result<()> {
         let len = frame.len().saturating_sub(14);
         let result = self.test_run(frame).await?;
-        let mut step = self.step("port", true, "");
-        step.details = both(&result);
-        step.unchecked.extend(untried(&result));
-        let dropped = match (&result.programs, &result.tables) {
-            (Ok(ProgramOutcome::Dropped(reasons)), _) => {
-                Some(reasons.first().copied().unwrap_or("unknown"))
-            }
-            (Err(_), TableOutcome::Dropped(reason)) => Some(*reason),
-            _ => None,
-        };
-        if let Some(reason) = dropped {
-            step.good = false;
-            step.says = advice::dropped(reason, &result);
-            step.cause = Some(advice::drop_cause(&self.here, reason, &result));
+        let mut step = program_step(&self.here, "port", &result);
+        if let Some(reason) = drop_reason(&result) {
+            let step = advice::dropped(step, reason, &result);
             let advice = advice::for_sender(reason, self.port, self.network);
             self.steps.push(step.advice(advice));
             return Ok(());
@@ -311,8 +292,7 @@ impl<'a> Walk<'a> {
                 self.across(to_vtep, &result).await
             }
             TableOutcome::Switched(ifindex) => {
-                step.says = "given to a port of this host".to_owned();
-                self.steps.push(step);
+                self.steps.push(step.says("given to a port of this host"));
                 let ends = (self.src, self.dst);
                 match self
                     .ctx
@@ -329,15 +309,14 @@ impl<'a> Walk<'a> {
                 self.balanced(&result).await
             }
             TableOutcome::ToAgent("too-big") => {
-                step.good = false;
-                step.says = format!(
+                let says = format!(
                     "{len} bytes are too large: the container gets an ICMP error, and sends \
                      smaller packets"
                 );
                 let advice = "the MTU inside is larger than what fits on the way: 'overlay-dp \
                               vtep ls' shows the path's, and something in the container may drop \
                               ICMP";
-                self.steps.push(step.advice(advice));
+                self.steps.push(step.fails(says).advice(advice));
                 Ok(())
             }
             TableOutcome::ToAgent("unknown-destination") if self.is_for_gateway() => {
@@ -347,14 +326,11 @@ impl<'a> Walk<'a> {
             }
             TableOutcome::ToAgent("unknown-destination") if !self.is_near() => {
                 let (says, advice) = self.no_way_out().await?;
-                step.good = false;
-                step.says = says;
-                self.steps.push(step.advice(advice));
+                self.steps.push(step.fails(says).advice(advice));
                 Ok(())
             }
             TableOutcome::ToAgent(reason) => {
-                step.good = false;
-                step.says = format!("the agent can't send it: {reason}");
+                let step = step.fails(format!("the agent can't send it: {reason}"));
                 self.steps.push(step.advice(advice::about(reason)));
                 Ok(())
             }
