@@ -181,12 +181,11 @@ pub(super) struct Arrival {
     /// All its bytes, outer headers first.
     pub frame: Vec<u8>,
     /// The inner packet's destination.
-    pub to: Option<IpAddr>,
+    pub to: IpAddr,
     /// Whether it is encrypted on the way.
-    #[serde(default)]
     pub sealed: bool,
     /// The rest of the inner packet's headers.
-    pub flow: Option<Flow>,
+    pub flow: Flow,
 }
 
 /// What a receiver's firewall and sockets decide by, besides the destination address.

@@ -56,11 +56,8 @@ pub async fn arrive(ctx: &Ctx, from: HostId, mut arrival: Arrival) -> Result<Vec
                 step = underlay::check_loss(ctx, step, &sender.name, sender.vtep, arrival.sealed)
                     .await?;
             }
-            [
-                vec![step],
-                deliver(ctx, ifindex, arrival.to, arrival.flow).await?,
-            ]
-            .concat()
+            let rest = deliver(ctx, ifindex, Some(arrival.to), arrival.flow).await?;
+            [vec![step], rest].concat()
         }
         _ => {
             let reason = reason_for_agent(&result).unwrap_or("unknown");
@@ -80,18 +77,12 @@ fn reason_for_agent(result: &TestRunResult) -> Option<&'static str> {
 }
 
 /// The last steps: delivery to a port, and for TCP and UDP to a socket.
-pub async fn deliver(
-    ctx: &Ctx,
-    ifindex: u32,
-    to: Option<IpAddr>,
-    flow: Option<Flow>,
-) -> Result<Vec<Step>> {
+pub async fn deliver(ctx: &Ctx, ifindex: u32, to: Option<IpAddr>, flow: Flow) -> Result<Vec<Step>> {
     let port = ctx.port_at(ifindex).await?;
     let mut steps = vec![delivered(&ctx.cluster.me().name, ifindex, port.as_ref(), to).await?];
     if let Some(port) = port.filter(|port| steps[0].good && !port.endpoint.router)
-        && let Some((ip, flow)) = to
-            .zip(flow)
-            .filter(|(_, flow)| flow.protocol != Protocol::Icmp)
+        && let Some(ip) = to
+        && flow.protocol != Protocol::Icmp
     {
         let (server, number) = (
             (ip, flow.port).into(),

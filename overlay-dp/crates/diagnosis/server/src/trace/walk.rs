@@ -140,7 +140,7 @@ impl<'a> Walk<'a> {
 
     async fn deliver(&mut self, ifindex: u32, to: Option<IpAddr>) -> Result<()> {
         self.steps
-            .extend(deliver(self.ctx, ifindex, to, Some(self.flow())).await?);
+            .extend(deliver(self.ctx, ifindex, to, self.flow()).await?);
         Ok(())
     }
 
@@ -453,8 +453,8 @@ impl<'a> Walk<'a> {
         let question = peers::Question::Arrival(Arrival {
             sealed: to.sealed,
             frame: frame.clone(),
-            to: Some(self.dst),
-            flow: Some(self.flow()),
+            to: self.dst,
+            flow: self.flow(),
         });
         match peer::request::<Vec<Step>>(&self.ctx.cluster, host, &question, PATIENCE).await {
             Ok(steps) => self.steps.extend(steps),
