@@ -212,22 +212,19 @@ pub async fn receiver(
     ctx: &Ctx,
     network: &Network,
     to: &str,
-) -> Result<(IpAddr, Option<LocatedEndpoint>)> {
+) -> Result<(IpAddr, Option<Endpoint>)> {
     let endpoints = ctx.cluster.look_up(network.vni).await;
-    let places = || {
-        let all = endpoints.iter();
-        all.map(|(host, endpoint)| (*host, endpoint))
-    };
+    let all = || endpoints.iter().map(|(_, endpoint)| endpoint);
     if let Ok(ip) = to.parse::<IpAddr>() {
-        let place = places().find(|(_, endpoint)| endpoint.ips.contains(&ip));
-        let offset = network.offset_of(ip).filter(|_| place.is_none());
+        let owner = all().find(|endpoint| endpoint.ips.contains(&ip));
+        let offset = network.offset_of(ip).filter(|_| owner.is_none());
         let floats = |offset| ctx.cluster.state(|it| it.is_floating(network.vni, offset));
         if offset.is_some_and(floats) && !has_static_entry(ctx, network, ip).await? {
             bail!(
                 "{ip} is a floating address, or reserved by 'fdb add' on another host: name the container that has it now"
             );
         }
-        return Ok((ip, place.map(owned)));
+        return Ok((ip, owner.cloned()));
     }
     if is_same_name(to, "gateway") {
         return Ok((network.gateway, None));
@@ -256,26 +253,21 @@ pub async fn receiver(
     {
         return Ok((*vip, None));
     }
-    let mut tasks = places().filter(|(_, endpoint)| endpoint.is_task_of(to));
-    if let Some(vip) = tasks.find_map(|(_, task)| task.swarm_vip) {
+    let tasks = || all().filter(|endpoint| endpoint.is_task_of(to));
+    if let Some(vip) = tasks().find_map(|task| task.swarm_vip) {
         return Ok((vip, None));
     }
-    let by_name = places().find(|(_, endpoint)| has_name(endpoint, to));
-    let by_service = || {
-        places()
-            .filter(|(_, task)| task.is_task_of(to))
-            .min_by_key(|(_, task)| task.unready)
-    };
-    let Some(place) = by_name.or_else(by_service) else {
+    let by_name = all().find(|endpoint| has_name(endpoint, to));
+    let Some(owner) = by_name.or_else(|| tasks().min_by_key(|task| task.unready)) else {
         bail!(
             "no '{to}' on network '{}': see 'overlay-dp network inspect {0}', or give an address{}",
             network.name,
             withdrawn(ctx),
         );
     };
-    let ip = place.1.ips.first().copied();
+    let ip = owner.ips.first().copied();
     let ip = ip.ok_or_else(|| anyhow!("'{to}' has no address"))?;
-    Ok((ip, Some(owned(place))))
+    Ok((ip, Some(owner.clone())))
 }
 
 async fn has_static_entry(ctx: &Ctx, network: &Network, ip: IpAddr) -> Result<bool> {
@@ -295,13 +287,6 @@ pub fn withdrawn(ctx: &Ctx) -> String {
             " (down, so their containers may be missing: {})",
             down.join(", ")
         ),
-    }
-}
-
-fn owned((host, endpoint): (HostId, &Endpoint)) -> LocatedEndpoint {
-    LocatedEndpoint {
-        host,
-        endpoint: endpoint.clone(),
     }
 }
 

@@ -11,11 +11,11 @@ use overlay_agent::{
 };
 use overlay_api::VtepInfo;
 use overlay_api::trace::{Protocol, Step, TraceRequest};
-use overlay_core::model::{MacAddr, Network};
+use overlay_core::model::{Endpoint, MacAddr, Network};
 
 use super::arrive::deliver;
 use super::packet::{self, Ends};
-use super::resolve::{self, LocatedEndpoint};
+use super::resolve;
 use super::{Arrival, Flow, PATIENCE, advice, both, drop_reason, program_step, underlay};
 use crate::ctx::Ctx;
 use crate::peers;
@@ -29,16 +29,9 @@ pub async fn forward(
 ) -> Result<Vec<Step>> {
     let (dst, to) = resolve::receiver(ctx, network, &backend.ip().to_string()).await?;
     let to = to.with_context(|| format!("{dst} is gone, or its host is down: try again"))?;
-    let ends = Ends {
-        src_mac: router.endpoint.mac,
-        dst_mac: to.endpoint.mac,
-        src: client,
-        dst,
-    };
     let mut walk = Walk::new(ctx, ask, network, router, client, dst);
     walk.ask.port = backend.port();
-    let frame = packet::build(&ends, ask.protocol, backend.port(), ask.size)?;
-    walk.sent(frame, Some(&to)).await?;
+    walk.sent(to.mac, Some(&to)).await?;
     Ok(walk.steps)
 }
 
@@ -99,7 +92,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Runs the stages in order, until one stops the packet.
-    async fn all(&mut self, to: Option<&LocatedEndpoint>) -> Result<()> {
+    async fn all(&mut self, to: Option<&Endpoint>) -> Result<()> {
         if !self.container().await? {
             return Ok(());
         }
@@ -120,14 +113,7 @@ impl<'a> Walk<'a> {
         let Some(dst_mac) = self.neighbour().await? else {
             return Ok(());
         };
-        let ends = Ends {
-            src_mac: self.port.endpoint.mac,
-            dst_mac,
-            src: self.src,
-            dst: self.dst,
-        };
-        let frame = packet::build(&ends, self.ask.protocol, self.ask.port, self.ask.size)?;
-        self.sent(frame, to).await
+        self.sent(dst_mac, to).await
     }
 
     fn flow(&self) -> Flow {
@@ -256,7 +242,14 @@ impl<'a> Walk<'a> {
     }
 
     /// Runs the packet through the port's program, and follows the result.
-    async fn sent(&mut self, frame: Vec<u8>, to: Option<&LocatedEndpoint>) -> Result<()> {
+    async fn sent(&mut self, dst_mac: MacAddr, to: Option<&Endpoint>) -> Result<()> {
+        let ends = Ends {
+            src_mac: self.port.endpoint.mac,
+            dst_mac,
+            src: self.src,
+            dst: self.dst,
+        };
+        let frame = packet::build(&ends, self.ask.protocol, self.ask.port, self.ask.size)?;
         let len = frame.len().saturating_sub(14);
         let result = self.test_run(frame).await?;
         let mut step = program_step(&self.here, "port", &result);
