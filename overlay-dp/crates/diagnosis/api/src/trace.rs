@@ -9,6 +9,8 @@ mod conclusion;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use crate::PortProtocol;
+
 /// A request to trace a packet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TraceRequest {
@@ -240,4 +242,15 @@ pub enum Protocol {
     Tcp,
     /// A datagram
     Udp,
+}
+
+impl Protocol {
+    /// The same protocol as that of a published port. ICMP has no ports.
+    pub const fn port_protocol(self) -> Option<PortProtocol> {
+        match self {
+            Protocol::Icmp => None,
+            Protocol::Tcp => Some(PortProtocol::Tcp),
+            Protocol::Udp => Some(PortProtocol::Udp),
+        }
+    }
 }

@@ -82,13 +82,11 @@ pub async fn enter_here(
     client: IpAddr,
     receivers: Receivers,
 ) -> Result<Trace> {
-    let protocol = match ask.protocol {
-        Protocol::Tcp => PortProtocol::Tcp,
-        Protocol::Udp => PortProtocol::Udp,
-        Protocol::Icmp => bail!(
+    let Some(protocol) = ask.protocol.port_protocol() else {
+        bail!(
             "no container has {client}, and from outside only published ports are reached: add --proto tcp \
              or udp, and --port"
-        ),
+        );
     };
     let (here, to) = (
         ctx.cluster.me().name,
@@ -146,11 +144,7 @@ fn has_port(service: &Service, ask: &TraceRequest) -> bool {
 
 /// The task's port that a published range leads the packet to.
 fn target_of(range: &ServicePort, ask: &TraceRequest) -> Option<u16> {
-    let protocol = if ask.protocol == Protocol::Udp {
-        PortProtocol::Udp
-    } else {
-        PortProtocol::Tcp
-    };
+    let protocol = ask.protocol.port_protocol().unwrap_or(PortProtocol::Tcp);
     let asked = ServicePort {
         host_port: ask.port,
         ..*range

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::bail;
 use futures_util::future::join_all;
 use ipnetwork::IpNetwork;
-use overlay_api::trace::{Path, Protocol, Step, Trace, TraceRequest};
+use overlay_api::trace::{Path, Step, Trace, TraceRequest};
 use overlay_core::model::is_same_name;
 use overlay_docker::HostModeTask;
 
@@ -21,11 +21,7 @@ const MAX_TASKS: usize = 32;
 /// Returns `None` unless a running task publishes the packet's port that way. `passes` says whether the trace
 /// through our own ports has succeeded.
 pub async fn trace(ctx: &Ctx, ask: &TraceRequest, client: IpAddr, passes: bool) -> Option<Trace> {
-    let protocol = match ask.protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Icmp => return None,
-    };
+    let protocol = ask.protocol.port_protocol()?.name();
     let tasks = ctx
         .docker
         .as_ref()?

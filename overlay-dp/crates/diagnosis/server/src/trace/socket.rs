@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use overlay_agent::{ContainerPort, peer};
-use overlay_api::PortProtocol;
 use overlay_api::trace::{NO_LISTENER, Protocol, Step};
 use overlay_common::resolver::{AGENT, DOCKER};
 use overlay_core::model::HostId;
@@ -85,16 +84,7 @@ pub async fn step(ctx: &Ctx, port: &ContainerPort, protocol: Protocol, to: Socke
         receiver: endpoint.service.as_ref().unwrap_or(&endpoint.name),
         to,
         is_tcp,
-        target: target_port(
-            ctx,
-            port,
-            if is_tcp {
-                PortProtocol::Tcp
-            } else {
-                PortProtocol::Udp
-            },
-            to.port(),
-        ),
+        target: target_port(ctx, port, protocol, to.port()),
     };
     let listeners = async {
         let netns = port.open_container(&Netlink::new()?).await?;
@@ -127,12 +117,8 @@ fn settled_listeners(port: u16) -> std::io::Result<Vec<Listener>> {
     Ok(all)
 }
 
-fn target_port(
-    ctx: &Ctx,
-    port: &ContainerPort,
-    protocol: PortProtocol,
-    published: u16,
-) -> Option<u16> {
+fn target_port(ctx: &Ctx, port: &ContainerPort, protocol: Protocol, published: u16) -> Option<u16> {
+    let protocol = protocol.port_protocol()?;
     let service = ctx
         .cluster
         .state(|state| state.find_service(port.endpoint.service.as_ref()?).cloned());
