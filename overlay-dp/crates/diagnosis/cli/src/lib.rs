@@ -82,27 +82,13 @@ pub fn parse() -> Result<Cli, clap::Error> {
 /// Panics for `attach` and `doctor`, for which the caller runs the agent's code.
 pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<ExitCode> {
     match command {
-        Command::Run(args) => return run::run(instance, *args).await,
-        Command::Trace(args) => return trace::trace(instance, json, args).await,
-        Command::Completion(args) => docs::completion(&args)?,
-        Command::Man(args) => docs::man(&args)?,
-        command => ask(instance, json, command).await?,
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
-    match command {
-        Command::Attach(_)
-        | Command::Trace(_)
-        | Command::Doctor(_)
-        | Command::Swarm(_)
-        | Command::Stack(_)
-        | Command::Run(_)
-        | Command::Completion(_)
-        | Command::Man(_) => {
+        Command::Attach(_) | Command::Doctor(_) | Command::Swarm(_) | Command::Stack(_) => {
             unreachable!("handled by the caller")
         }
+        Command::Run(args) => return run::run(instance, *args).await,
+        Command::Trace(args) => return trace::trace(instance, json, args).await,
+        Command::Completion(args) => docs::completion(&args),
+        Command::Man(args) => docs::man(&args),
         Command::Detach(args) => detach(instance, json, &args).await,
         Command::Status => {
             let status: Status = get(instance, "/v1/status").await?;
@@ -115,14 +101,10 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Host(command) => admin::host(instance, json, command).await,
         Command::Token(command) => token::token(instance, json, command).await,
         Command::Cluster(command) => admin::cluster(instance, json, command).await,
-        Command::Verify {
-            repair,
-            all_hosts: false,
-        } => verify::this_host(instance, json, repair).await,
-        Command::Verify {
-            repair,
-            all_hosts: true,
-        } => verify::all_hosts(instance, json, repair).await,
+        Command::Verify { repair, all_hosts } => match all_hosts {
+            true => verify::all_hosts(instance, json, repair).await,
+            false => verify::this_host(instance, json, repair).await,
+        },
         Command::Vtep(VtepCommand::Ls(listing)) => {
             let vteps: Vec<VtepInfo> = get(instance, "/v1/vteps").await?;
             listing.print(json, &vteps, |it| it.address, render::vteps)
@@ -136,7 +118,8 @@ async fn ask(instance: &Instance, json: bool, command: Command) -> Result<()> {
         Command::Service(command) => service::service(instance, json, command).await,
         Command::Fdb(command) => fdb(instance, json, command).await,
         Command::Mdb(command) => mdb::mdb(instance, json, command).await,
-    }
+    }?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn detach(instance: &Instance, json: bool, args: &DetachArgs) -> Result<()> {
