@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::admin::{
@@ -60,14 +60,7 @@ Examples:
 Example:
   overlay-dp host promote host2 host3"
     )]
-    Promote {
-        /// Names or ids
-        #[arg(required = true, value_name = "HOST")]
-        hosts: Vec<String>,
-        /// Do it even if the managers that answer are then no majority
-        #[arg(long)]
-        force: bool,
-    },
+    Promote(RoleArgs),
     /// Demote managers to workers
     #[command(
         after_help = "Run this on a manager. The last manager can't be demoted: promote another host first.
@@ -75,14 +68,18 @@ Example:
 Example:
   overlay-dp host demote host3"
     )]
-    Demote {
-        /// Names or ids
-        #[arg(required = true, value_name = "HOST")]
-        hosts: Vec<String>,
-        /// Do it even if the managers that answer are then no majority
-        #[arg(long)]
-        force: bool,
-    },
+    Demote(RoleArgs),
+}
+
+/// `host promote` and `host demote`
+#[derive(Debug, Args)]
+pub struct RoleArgs {
+    /// Names or ids
+    #[arg(required = true, value_name = "HOST")]
+    hosts: Vec<String>,
+    /// Do it even if the managers that answer are then no majority
+    #[arg(long)]
+    force: bool,
 }
 
 /// `cluster`
@@ -176,40 +173,20 @@ pub(super) async fn host(instance: &Instance, json: bool, command: HostCommand) 
             let gone: Batch<HostInfo> = Batch::of(&hosts, ask).await;
             gone.print(json, |gone| lines(gone, |host| host.name.clone()))
         }
-        HostCommand::Promote { hosts, force } => {
-            roles(
-                instance,
-                json,
-                &hosts,
-                Role {
-                    manager: true,
-                    force,
-                },
-            )
-            .await
-        }
-        HostCommand::Demote { hosts, force } => {
-            roles(
-                instance,
-                json,
-                &hosts,
-                Role {
-                    manager: false,
-                    force,
-                },
-            )
-            .await
-        }
+        HostCommand::Promote(args) => roles(instance, json, args, true).await,
+        HostCommand::Demote(args) => roles(instance, json, args, false).await,
     }
 }
 
-async fn roles(instance: &Instance, json: bool, hosts: &[String], role: Role) -> Result<()> {
+async fn roles(instance: &Instance, json: bool, args: RoleArgs, manager: bool) -> Result<()> {
+    let RoleArgs { hosts, force } = args;
+    let role = Role { manager, force };
     let ask = async |host: &String| {
         let path = format!("/v1/hosts/{}/role", path_part(host));
         post(instance, &path, &role).await
     };
-    let changed: Batch<HostInfo> = Batch::of(hosts, ask).await;
-    let role = if role.manager { "manager" } else { "worker" };
+    let changed: Batch<HostInfo> = Batch::of(&hosts, ask).await;
+    let role = if manager { "manager" } else { "worker" };
     changed.print(json, |changed| {
         lines(changed, |host| format!("{} is a {role}", host.name))
     })
