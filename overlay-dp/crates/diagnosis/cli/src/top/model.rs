@@ -241,14 +241,7 @@ impl Snapshot {
             "networks",
             table(
                 ["NAME", "ENDPOINTS", "RX", "TX"],
-                self.networks.iter().map(|n| {
-                    [
-                        n.name.clone(),
-                        n.endpoints.to_string(),
-                        bits(n.rates.rx_bits),
-                        bits(n.rates.tx_bits),
-                    ]
-                }),
+                self.networks.iter().map(network_cells),
             ),
         );
         part(
@@ -264,13 +257,7 @@ impl Snapshot {
             "drops",
             table(
                 ["REASON", "TOTAL", "PER SECOND"],
-                self.drops.iter().map(|d| {
-                    [
-                        d.reason.clone(),
-                        d.total.to_string(),
-                        format!("{:.1}", d.rate),
-                    ]
-                }),
+                self.drops.iter().map(drop_cells),
             ),
         );
         text
@@ -327,6 +314,18 @@ fn rates<'a>(
         })
     });
     known.collect()
+}
+
+/// A network's row.
+pub fn network_cells(n: &NetworkRow) -> [String; 4] {
+    let (rx, tx) = (bits(n.rates.rx_bits), bits(n.rates.tx_bits));
+    [n.name.clone(), n.endpoints.to_string(), rx, tx]
+}
+
+/// A drop reason's row.
+pub fn drop_cells(d: &DropRow) -> [String; 3] {
+    let rate = format!("{:.1}", d.rate);
+    [d.reason.clone(), d.total.to_string(), rate]
 }
 
 /// An endpoint's row.

@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Paragraph, Row, Table};
 
 use super::Sort;
-use super::model::{Snapshot, bits, endpoint_cells, vtep_cells};
+use super::model::{Snapshot, drop_cells, endpoint_cells, network_cells, vtep_cells};
 use super::state::State;
 
 /// Draws a snapshot.
@@ -40,12 +40,19 @@ pub fn draw(frame: &mut Frame<'_>, shown: &Snapshot, state: &mut State) {
     frame.render_widget(Paragraph::new(key_line(state)), keys);
 }
 
-fn titled(title: String) -> Block<'static> {
-    Block::new().borders(Borders::TOP).title(title)
-}
-
-fn header<const N: usize>(cells: [&'static str; N]) -> Row<'static> {
-    Row::new(cells).style(Style::new().add_modifier(Modifier::DIM))
+/// Draws a table under its title. Each column has a heading and a width.
+fn draw_table<const N: usize>(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    title: String,
+    columns: [(&'static str, Constraint); N],
+    rows: impl Iterator<Item = Row<'static>>,
+) {
+    let header = Row::new(columns.map(|(heading, _)| heading));
+    let table = Table::new(rows, columns.map(|(_, width)| width))
+        .header(header.style(Style::new().add_modifier(Modifier::DIM)))
+        .block(Block::new().borders(Borders::TOP).title(title));
+    frame.render_widget(table, area);
 }
 
 fn draw_vteps(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {
@@ -60,29 +67,18 @@ fn draw_vteps(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {
         };
         Row::new(cells).style(style)
     });
-    let widths = [
-        Constraint::Fill(2),
-        Constraint::Fill(2),
-        Constraint::Length(7),
-        Constraint::Length(9),
-        Constraint::Length(8),
-        Constraint::Length(8),
-        Constraint::Length(4),
-        Constraint::Length(6),
+    let columns = [
+        ("VTEP", Constraint::Fill(2)),
+        ("ADDRESS", Constraint::Fill(2)),
+        ("STATE", Constraint::Length(7)),
+        ("DATA PATH", Constraint::Length(9)),
+        ("LATENCY", Constraint::Length(8)),
+        ("P99", Constraint::Length(8)),
+        ("LOSS", Constraint::Length(4)),
+        ("MTU", Constraint::Length(6)),
     ];
-    let table = Table::new(rows, widths)
-        .header(header([
-            "VTEP",
-            "ADDRESS",
-            "STATE",
-            "DATA PATH",
-            "LATENCY",
-            "P99",
-            "LOSS",
-            "MTU",
-        ]))
-        .block(titled(format!("VTEPs ({})", shown.vteps.len())));
-    frame.render_widget(table, area);
+    let title = format!("VTEPs ({})", shown.vteps.len());
+    draw_table(frame, area, title, columns, rows);
 }
 
 fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &mut State) {
@@ -92,7 +88,6 @@ fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &m
     state.offset = state.offset.min(last);
     let rows = shown.endpoints.iter().skip(state.offset).take(room);
     let rows = rows.map(|endpoint| {
-        let [name, network, ip, host, rx, tx, rx_pps, tx_pps, dropped] = endpoint_cells(endpoint);
         let busy = endpoint
             .rates
             .is_some_and(|rates| rates.rx_bits + rates.tx_bits > 0.0);
@@ -100,18 +95,18 @@ fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &m
             true => Style::new().add_modifier(Modifier::BOLD),
             false => Style::new(),
         };
-        Row::new([name, network, ip, host, rx, tx, rx_pps, tx_pps, dropped]).style(style)
+        Row::new(endpoint_cells(endpoint)).style(style)
     });
-    let widths = [
-        Constraint::Fill(3),
-        Constraint::Fill(2),
-        Constraint::Fill(3),
-        Constraint::Fill(2),
-        Constraint::Length(11),
-        Constraint::Length(11),
-        Constraint::Length(6),
-        Constraint::Length(6),
-        Constraint::Length(4),
+    let columns = [
+        ("NAME", Constraint::Fill(3)),
+        ("NETWORK", Constraint::Fill(2)),
+        ("IP", Constraint::Fill(3)),
+        ("HOST", Constraint::Fill(2)),
+        ("RX", Constraint::Length(11)),
+        ("TX", Constraint::Length(11)),
+        ("RXPPS", Constraint::Length(6)),
+        ("TXPPS", Constraint::Length(6)),
+        ("DROP", Constraint::Length(4)),
     ];
     let network = state.network.as_deref().unwrap_or("all networks");
     let mut title = format!(
@@ -125,12 +120,7 @@ fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &m
     if !state.filter.is_empty() {
         title += &format!(", with '{}'", state.filter);
     }
-    let table = Table::new(rows, widths)
-        .header(header([
-            "NAME", "NETWORK", "IP", "HOST", "RX", "TX", "RXPPS", "TXPPS", "DROP",
-        ]))
-        .block(titled(title));
-    frame.render_widget(table, area);
+    draw_table(frame, area, title, columns, rows);
 }
 
 fn sort_name(sort: Sort) -> &'static str {
@@ -145,24 +135,15 @@ fn sort_name(sort: Sort) -> &'static str {
 }
 
 fn draw_networks(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {
-    let rows = shown.networks.iter().map(|network| {
-        Row::new([
-            network.name.clone(),
-            network.endpoints.to_string(),
-            bits(network.rates.rx_bits),
-            bits(network.rates.tx_bits),
-        ])
-    });
-    let widths = [
-        Constraint::Fill(1),
-        Constraint::Length(4),
-        Constraint::Length(11),
-        Constraint::Length(11),
+    let rows = shown.networks.iter().map(network_cells).map(Row::new);
+    let columns = [
+        ("NETWORK", Constraint::Fill(1)),
+        ("ENDS", Constraint::Length(4)),
+        ("RX", Constraint::Length(11)),
+        ("TX", Constraint::Length(11)),
     ];
-    let table = Table::new(rows, widths)
-        .header(header(["NETWORK", "ENDS", "RX", "TX"]))
-        .block(titled(format!("networks ({})", shown.networks.len())));
-    frame.render_widget(table, area);
+    let title = format!("networks ({})", shown.networks.len());
+    draw_table(frame, area, title, columns, rows);
 }
 
 fn draw_drops(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {
@@ -171,22 +152,15 @@ fn draw_drops(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {
             true => Style::new().fg(Color::Red),
             false => Style::new(),
         };
-        Row::new([
-            drop.reason.clone(),
-            drop.total.to_string(),
-            format!("{:.1}", drop.rate),
-        ])
-        .style(style)
+        Row::new(drop_cells(drop)).style(style)
     });
-    let widths = [
-        Constraint::Fill(1),
-        Constraint::Length(10),
-        Constraint::Length(8),
+    let columns = [
+        ("DROPPED", Constraint::Fill(1)),
+        ("TOTAL", Constraint::Length(10)),
+        ("PER S", Constraint::Length(8)),
     ];
-    let table = Table::new(rows, widths)
-        .header(header(["DROPPED", "TOTAL", "PER S"]))
-        .block(titled("drops on this host".to_owned()));
-    frame.render_widget(table, area);
+    let title = "drops on this host".to_owned();
+    draw_table(frame, area, title, columns, rows);
 }
 
 fn key_line(state: &State) -> Line<'static> {
