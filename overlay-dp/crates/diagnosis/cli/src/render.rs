@@ -40,10 +40,11 @@ pub fn list<T: ToString>(items: &[T]) -> String {
     items.iter().map(T::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn list_or_dash<T: ToString>(items: &[T]) -> String {
-    match items.is_empty() {
+/// A dash stands for an empty cell.
+pub fn or_dash(text: String) -> String {
+    match text.is_empty() {
         true => "-".to_owned(),
-        false => list(items),
+        false => text,
     }
 }
 
@@ -93,10 +94,7 @@ fn options(n: &NetworkInfo) -> String {
         .into_iter()
         .flatten()
         .collect();
-    match all.is_empty() {
-        true => "-".to_owned(),
-        false => all.join(", "),
-    }
+    or_dash(all.join(", "))
 }
 
 /// `network inspect`
@@ -180,7 +178,7 @@ pub fn containers(containers: &[ContainerInfo]) -> String {
                 addresses(c),
                 c.host_name.clone(),
                 c.service.clone().unwrap_or_else(|| "-".into()),
-                list_or_dash(published),
+                or_dash(list(published)),
             ]
         }),
     )
@@ -229,7 +227,7 @@ pub fn container_details(containers: &[ContainerInfo]) -> String {
 
 /// Addresses of both families.
 fn addresses(c: &ContainerInfo) -> String {
-    list_or_dash(&c.ips)
+    or_dash(list(&c.ips))
 }
 
 /// `container add`

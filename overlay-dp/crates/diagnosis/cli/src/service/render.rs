@@ -5,7 +5,7 @@ use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::health::HealthCheck;
 use overlay_core::model::Ingress;
 
-use crate::render::{list, table};
+use crate::render::{list, or_dash, table};
 
 /// How many of a task's refused ports are shown. A port scan leaves thousands.
 const SHOWN_PORTS: usize = 5;
@@ -48,7 +48,7 @@ fn networks(service: &ServiceInfo) -> String {
 
 fn published(service: &ServiceInfo) -> String {
     let Some(swarm) = &service.swarm else {
-        return or_none(list(&service.publish));
+        return or_dash(list(&service.publish));
     };
     let ports = service.publish.iter().map(|port| {
         let bind = swarm
@@ -62,14 +62,7 @@ fn published(service: &ServiceInfo) -> String {
             (Ingress::Overlay, None) => port.to_string(),
         }
     });
-    or_none(list(&Vec::from_iter(ports)))
-}
-
-fn or_none(text: String) -> String {
-    match text.is_empty() {
-        true => "-".to_owned(),
-        false => text,
-    }
+    or_dash(list(&Vec::from_iter(ports)))
 }
 
 /// One service, without its tasks.
@@ -79,7 +72,7 @@ pub fn one(service: &ServiceInfo) -> String {
         service.name,
         networks(service),
         service.mode.name(),
-        or_none(list(&service.vips)),
+        or_dash(list(&service.vips)),
         published(service),
         service.check.as_ref().map_or("-".to_owned(), check),
         service.balancing,
@@ -116,7 +109,7 @@ pub fn rows(services: &[ServiceDetail]) -> String {
                 service.name.clone(),
                 networks(service),
                 service.mode.name().to_owned(),
-                or_none(list(&service.vips)),
+                or_dash(list(&service.vips)),
                 ready(tasks),
                 published(service),
             ]
