@@ -11,6 +11,7 @@ use clap::{Args, Command, CommandFactory as _};
 use clap_complete::Shell;
 
 use super::args::Cli;
+use super::ignore_broken_pipe;
 
 /// `completion`
 #[derive(Debug, Args)]
@@ -34,11 +35,7 @@ pub struct ManArgs {
 
 /// Prints the shell's completion script.
 pub fn completion(args: &CompletionArgs) -> Result<()> {
-    match std::io::stdout().write_all(script(args.shell).as_bytes()) {
-        // The reader has closed the pipe, which is fine.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        other => Ok(other?),
-    }
+    ignore_broken_pipe(std::io::stdout().write_all(script(args.shell).as_bytes()))
 }
 
 /// Writes a manual page for the program and one for each of its commands.

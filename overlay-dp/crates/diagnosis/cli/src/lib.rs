@@ -371,8 +371,12 @@ fn print<T: Serialize>(json: bool, value: &T, text: impl FnOnce() -> String) -> 
         true => visible_json(&out),
         false => visible(&out, &['\n']),
     };
-    match writeln!(std::io::stdout(), "{}", out.trim_end()) {
-        // Whoever reads has seen enough.
+    ignore_broken_pipe(writeln!(std::io::stdout(), "{}", out.trim_end()))
+}
+
+/// It is no error if the reader has closed the pipe, because it has seen enough.
+fn ignore_broken_pipe(written: std::io::Result<()>) -> Result<()> {
+    match written {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         other => Ok(other?),
     }

@@ -1,13 +1,14 @@
 //! The options of `stack`. The crate `overlay-swarm` carries the command out.
 
 use std::fmt::Display;
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::ignore_broken_pipe;
 use super::visible::{visible, visible_json};
 
 /// The commands of `stack`.
@@ -59,11 +60,7 @@ pub fn print_report(json: bool, report: &(impl Serialize + Display)) -> Result<(
     } else {
         write!(out, "{report}")
     };
-    match written.and_then(|()| out.flush()) {
-        // The reader has seen enough.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        result => Ok(result?),
-    }
+    ignore_broken_pipe(written.and_then(|()| out.flush()))
 }
 
 /// Makes hidden characters visible. Each write must consist of whole characters.
