@@ -1,5 +1,5 @@
-//! ARP and neighbour discovery messages that the slow path sends without being asked, and the
-//! replies to them.
+//! ARP and neighbour discovery messages that the slow path builds itself, and the replies to its
+//! probes.
 
 use std::net::Ipv6Addr;
 use std::ops::Deref;
@@ -8,20 +8,23 @@ use overlay_common::verdict::Frame as _;
 use overlay_common::verdict::neighbour::{ND_FRAME, parse_arp, parse_nd};
 use overlay_common::wire::{
     ARP_REPLY, ARP_REQUEST, ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, ICMPV6_NA, ICMPV6_NS,
-    IPV6_LEN, Ip16, Mac, ND_LEN, PROTO_ICMPV6, map_v4,
+    IPV6_LEN, Ip16, Mac, ND_LEN, PROTO_ICMPV6, UNSPECIFIED, map_v4,
 };
 use overlay_core::model::MacAddr;
 
 use super::emit::checksum;
 use super::message::IpPair;
-use super::neighbour::{ALL_NODES, ALL_NODES_MAC};
 use super::view::Bytes;
 
 const BROADCAST: Mac = [0xff; 6];
+/// All nodes of the link, `ff02::1`, and the MAC for it (RFC 2464 section 7).
+pub(super) const ALL_NODES: Ip16 = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 /// The prefix of solicited-node multicast addresses (RFC 4291 section 2.7.1).
 const SOLICITED_NODE: [u8; 13] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff];
 /// Flags of a neighbour advertisement, and where they are (RFC 4861 section 4.4).
 const ROUTER: u8 = 0x80;
+const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 const FLAGS_AT: usize = ETH_LEN + IPV6_LEN + 4;
 const CHECKSUM_AT: usize = ETH_LEN + IPV6_LEN + 2;
@@ -53,6 +56,16 @@ impl Message {
         let flags = OVERRIDE | if is_router { ROUTER } else { 0 };
         let from = (mac, ip);
         Message::nd(from, (ALL_NODES_MAC, ALL_NODES), (ICMPV6_NA, flags), ip)
+    }
+
+    /// Tells the sender of a solicitation that `ip` is at `mac`. If that sender has no address yet,
+    /// the advertisement is unsolicited, and goes to all nodes.
+    pub fn advertisement(ip: Ip16, mac: Mac, sender: (Mac, Ip16)) -> Message {
+        let (to, flags) = match sender {
+            (_, UNSPECIFIED) => ((ALL_NODES_MAC, ALL_NODES), OVERRIDE),
+            _ => (sender, SOLICITED | OVERRIDE),
+        };
+        Message::nd((mac, ip), to, (ICMPV6_NA, flags), ip)
     }
 
     /// Asks who has `ip`: an ARP probe, or a solicitation from the link-local address of `src`. One

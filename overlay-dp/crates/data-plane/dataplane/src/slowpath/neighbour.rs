@@ -1,22 +1,13 @@
 //! Answers to ARP requests and neighbour solicitations.
 
-use overlay_common::checksum;
 use overlay_common::counters::DropReason;
 use overlay_common::verdict::neighbour::{self, ARP_FRAME, ND_FRAME};
-use overlay_common::wire::{
-    ETH_LEN, ETH_P_IPV6, ICMPV6_NS, IPV6_LEN, Ip16, Mac, ND_LEN, PROTO_ICMPV6, UNSPECIFIED, be16,
-};
+use overlay_common::wire::{ETH_LEN, ICMPV6_NS, IPV6_LEN, Ip16, Mac, be16};
 
 use super::Output;
+use super::discovery::Message;
 use super::emit::Sink;
 use super::port::FromPort;
-
-/// All nodes of the link, `ff02::1`, and the MAC for it (RFC 2464 section 7).
-pub(super) const ALL_NODES: Ip16 = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-pub(super) const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
-/// The first word of an advertisement's flags: solicited and override, or override alone.
-const SOLICITED: u16 = 0x6000;
-const UNSOLICITED: u16 = 0x2000;
 
 /// Answers an ARP request. The verdict has checked that it is one.
 pub(super) fn arp_reply(
@@ -68,35 +59,7 @@ pub(super) fn advertise(
     let target = target.ok_or(DropReason::Truncated)?;
     let [_, _, _, _, _, _, _, _, addresses @ ..] = ip;
     let src: &Ip16 = addresses.first_chunk().ok_or(DropReason::Truncated)?;
-    let detection = *src == UNSPECIFIED;
-    let (to_mac, to) = if detection {
-        (ALL_NODES_MAC, ALL_NODES)
-    } else {
-        (from.port.mac, *src)
-    };
-    let mut frame = solicitation(to_mac, to, target);
-    neighbour::nd_reply(&mut frame, mac);
-    if detection {
-        const ICMP: usize = ETH_LEN + IPV6_LEN;
-        let old = be16(frame[ICMP + 2], frame[ICMP + 3]);
-        let sum = checksum::update(old, SOLICITED, UNSOLICITED);
-        frame[ICMP + 2..ICMP + 4].copy_from_slice(&sum.to_be_bytes());
-        frame[ICMP + 4..ICMP + 6].copy_from_slice(&UNSOLICITED.to_be_bytes());
-    }
-    sink.send_to_port(from.ifindex, from.port.vni, &frame, None);
+    let reply = Message::advertisement(*target, *mac, (from.port.mac, *src));
+    sink.send_to_port(from.ifindex, from.port.vni, &reply, None);
     Ok(())
-}
-
-/// A solicitation for `target`, which [`neighbour::nd_reply`] turns into an advertisement to `mac`
-/// and `ip`.
-fn solicitation(mac: Mac, ip: Ip16, target: &Ip16) -> [u8; ND_FRAME] {
-    let mut frame = [0; ND_FRAME];
-    let (eth, rest) = frame.split_at_mut(ETH_LEN);
-    let (header, message) = rest.split_at_mut(IPV6_LEN);
-    eth[6..12].copy_from_slice(&mac);
-    eth[12..].copy_from_slice(&ETH_P_IPV6.to_be_bytes());
-    header[..8].copy_from_slice(&[0x60, 0, 0, 0, 0, ND_LEN as u8, PROTO_ICMPV6, 255]);
-    header[8..24].copy_from_slice(&ip);
-    message[8..24].copy_from_slice(target);
-    frame
 }

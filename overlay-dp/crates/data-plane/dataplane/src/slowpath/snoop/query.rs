@@ -9,6 +9,7 @@ use overlay_core::multicast::Group;
 use super::mdb::{QUERY_INTERVAL, RESPONSE, ROBUSTNESS};
 use super::message::PROTO_IGMP;
 use crate::slowpath::Output;
+use crate::slowpath::discovery::ALL_NODES;
 use crate::slowpath::emit::{Sink, checksum};
 use crate::slowpath::message::{IpPair, Link};
 
@@ -19,7 +20,6 @@ const IGMP_LEN: usize = 12;
 const ALERT6: [u8; 8] = [PROTO_ICMPV6, 0, 5, 2, 0, 0, 1, 0];
 const MLD_LEN: usize = 28;
 const ALL_SYSTEMS: [u8; 4] = [224, 0, 0, 1];
-const ALL_NODES: [u8; 16] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 /// Both are small enough to be encoded as they are.
 const QRV: u8 = ROBUSTNESS as u8;
 const QQIC: u8 = QUERY_INTERVAL.as_secs() as u8;
