@@ -12,7 +12,6 @@ use overlay_common::wire::{
 };
 use overlay_core::model::MacAddr;
 
-use super::emit::checksum;
 use super::message::IpPair;
 use super::view::Bytes;
 
@@ -120,8 +119,7 @@ impl Message {
             &[option, 1],
             &src_mac,
         ]);
-        let pseudo_header = IpPair::V6(src, dst).pseudo_header(PROTO_ICMPV6, ND_LEN);
-        let sum = checksum(&message[ETH_LEN + IPV6_LEN..], pseudo_header);
+        let sum = IpPair::V6(src, dst).checksum(PROTO_ICMPV6, &message[ETH_LEN + IPV6_LEN..]);
         message.bytes[CHECKSUM_AT..][..2].copy_from_slice(&sum.to_be_bytes());
         message
     }

@@ -162,12 +162,7 @@ fn echo(
 ) -> Result<(), DropReason> {
     let split = to.message.split_first_chunk::<HEAD_LEN>();
     let (head, body) = split.ok_or(DropReason::Truncated)?;
-    let pseudo_header = match to.ends {
-        IpPair::V4(..) => 0,
-        IpPair::V6(..) => to.ends.pseudo_header(to.protocol, to.message.len()),
-    };
-    let pseudo_header = u32::from(fold(pseudo_header));
-    if fold(u32::from(fold(sum(to.message))) + pseudo_header) != 0xffff {
+    if to.ends.checksum(to.protocol, to.message) != 0 {
         return Err(DropReason::InnerHeader);
     }
     if head[0] != request || head[1] != 0 {

@@ -37,8 +37,17 @@ impl IpPair {
         ETH_LEN + self.header_len() + HEAD_LEN + body.len()
     }
 
+    /// The checksum of a message. If its checksum field is filled in correctly, the result is 0.
+    pub fn checksum(&self, protocol: u8, message: &[u8]) -> u16 {
+        match protocol {
+            // No pseudo-header (RFC 792).
+            PROTO_ICMP => checksum(message, 0),
+            _ => checksum(message, self.pseudo_header(protocol, message.len())),
+        }
+    }
+
     /// The sum of the pseudo-header that upper-layer checksums cover (RFC 768, RFC 8200 section 8.1).
-    pub fn pseudo_header(&self, protocol: u8, len: usize) -> u32 {
+    fn pseudo_header(&self, protocol: u8, len: usize) -> u32 {
         let ends = match self {
             IpPair::V4(src, dst) => sum(src) + sum(dst),
             IpPair::V6(src, dst) => sum(src) + sum(dst),
@@ -109,23 +118,19 @@ pub(super) fn write(frame: &mut [u8], macs: (Mac, Mac), ends: IpPair, head: Head
             ip[24..].copy_from_slice(&dst);
         }
     }
-    let (at, checksum) = match protocol {
-        // No pseudo-header (RFC 792).
-        PROTO_ICMP => (2, checksum(message, 0)),
-        PROTO_ICMPV6 => (2, checksum(message, ends.pseudo_header(protocol, len))),
-        PROTO_TCP => {
-            message[TCP_CHECKSUM..][..2].fill(0);
-            let pseudo_header = ends.pseudo_header(protocol, len);
-            (TCP_CHECKSUM, checksum(message, pseudo_header))
-        }
+    let at = match protocol {
+        PROTO_ICMP | PROTO_ICMPV6 => 2,
+        PROTO_TCP => TCP_CHECKSUM,
         _ => {
             debug_assert_eq!(protocol, PROTO_UDP);
-            // 0 would mean that there is no checksum (RFC 768).
-            match checksum(message, ends.pseudo_header(protocol, len)) {
-                0 => (6, 0xffff),
-                checksum => (6, checksum),
-            }
+            6
         }
+    };
+    message[at..at + 2].fill(0);
+    let checksum = match ends.checksum(protocol, message) {
+        // 0 would mean that there is no checksum (RFC 768).
+        0 if protocol == PROTO_UDP => 0xffff,
+        checksum => checksum,
     };
     message[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
 }

@@ -3,12 +3,11 @@
 
 use core::time::Duration;
 
-use overlay_common::checksum::fold;
 use overlay_common::counters::DropReason;
 use overlay_common::wire::{IPV4_LEN, IPV6_LEN, PROTO_TCP, PROTO_UDP, be16};
 
 use super::Output;
-use super::emit::{Sink, sum};
+use super::emit::Sink;
 use super::limit::Limiter;
 use super::message::{self, HEAD_LEN, Head, IpPair, Link, TCP_LEN};
 use super::port::FromPort;
@@ -114,7 +113,7 @@ pub(super) fn ask(
     let payload = datagram.get(HEAD_LEN..).ok_or(DropReason::InnerHeader)?;
     // The checksum is optional over IPv4 (RFC 768), but not over IPv6 (RFC 8200 section 8.1).
     let has_none = matches!(ends, IpPair::V4(..)) && [c0, c1] == [0, 0];
-    if !(has_none || has_valid_checksum(ends, PROTO_UDP, datagram)) || [s0, s1] == [0, 0] {
+    if !(has_none || ends.checksum(PROTO_UDP, datagram) == 0) || [s0, s1] == [0, 0] {
         return Err(DropReason::InnerHeader);
     }
     let client = DnsClient {
@@ -140,7 +139,7 @@ pub(super) fn segment(
     if segment.len() < TCP_LEN {
         return Err(DropReason::Truncated);
     }
-    if !has_valid_checksum(ends, PROTO_TCP, segment) {
+    if ends.checksum(PROTO_TCP, segment) != 0 {
         return Err(DropReason::InnerHeader);
     }
     match limiter.segment(from.ifindex, now) {
@@ -148,9 +147,4 @@ pub(super) fn segment(
         false => sink.out.query_refused(),
     }
     Ok(())
-}
-
-fn has_valid_checksum(ends: IpPair, protocol: u8, message: &[u8]) -> bool {
-    let pseudo_header = u32::from(fold(ends.pseudo_header(protocol, message.len())));
-    fold(u32::from(fold(sum(message))) + pseudo_header) == 0xffff
 }

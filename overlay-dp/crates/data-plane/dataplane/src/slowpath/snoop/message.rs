@@ -123,10 +123,7 @@ fn v6(packet: &[u8]) -> Result<Option<Message<'_>>, DropReason> {
     let message = behind.get(..len).ok_or(BAD)?;
     let src: Ip16 = *ip[8..].first_chunk().ok_or(BAD)?;
     let dst: Ip16 = *ip[24..].first_chunk().ok_or(BAD)?;
-    let pseudo_header = IpPair::V6(src, dst).pseudo_header(PROTO_ICMPV6, len);
-    if options == 0
-        || fold(u32::from(fold(sum(message))) + u32::from(fold(pseudo_header))) != 0xffff
-    {
+    if options == 0 || IpPair::V6(src, dst).checksum(PROTO_ICMPV6, message) != 0 {
         return Err(BAD);
     }
     let (head, rest) = message.split_first_chunk::<8>().ok_or(BAD)?;
