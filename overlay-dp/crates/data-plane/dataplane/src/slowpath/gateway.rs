@@ -8,7 +8,7 @@ use overlay_common::checksum::fold;
 use overlay_common::counters::DropReason;
 use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP,
-    be16, map_v4,
+    be16, ip16,
 };
 use overlay_core::model::MacAddr;
 
@@ -40,15 +40,7 @@ pub(super) fn answer(
     }
     let packet = from.inner.get(ETH_LEN..).unwrap_or_default();
     let to = parse(from.ethertype, packet)?;
-    let is_gateway = match to.ends {
-        IpPair::V4(ip, _) => from
-            .gateway4()
-            .is_some_and(|gateway| gateway.octets() == ip),
-        IpPair::V6(ip, _) => from
-            .gateway6()
-            .is_some_and(|gateway| gateway.octets() == ip),
-    };
-    if !is_gateway {
+    if !from.network.gateways().any(|ip| ip == to.ends.source()) {
         return Err(not_ours);
     }
     let is_dns = to.message.get(2..4) == Some(&query::PORT.to_be_bytes());
@@ -82,10 +74,7 @@ pub(super) fn answer_for_service(
         return Ok(());
     }
     let to = parse(from.ethertype, packet)?;
-    let asked = match to.ends {
-        IpPair::V4(ip, _) => map_v4(ip),
-        IpPair::V6(ip, _) => ip,
-    };
+    let asked = ip16(to.ends.source());
     let mut vips = from.tables.vips(from.port.vni, MacAddr(from.dst));
     if !vips.any(|vip| *vip == asked) {
         return Err(DropReason::UnknownDestination);

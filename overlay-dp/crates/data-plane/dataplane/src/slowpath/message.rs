@@ -1,9 +1,13 @@
 //! ICMP messages, UDP datagrams and TCP segments, as a network's gateway sends them to a port.
 
+use std::net::IpAddr;
+
+use overlay_common::layout::PortEntry;
 use overlay_common::wire::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_LEN, IPV6_LEN, Ip16, Mac, PROTO_ICMPV6, PROTO_TCP,
     PROTO_UDP,
 };
+use overlay_core::model::Network;
 
 use super::Output;
 use super::emit::{Sink, checksum, sum};
@@ -25,7 +29,14 @@ pub(super) enum IpPair {
 }
 
 impl IpPair {
-    fn header_len(&self) -> usize {
+    pub fn source(&self) -> IpAddr {
+        match *self {
+            IpPair::V4(src, _) => src.into(),
+            IpPair::V6(src, _) => src.into(),
+        }
+    }
+
+    pub fn header_len(&self) -> usize {
         match self {
             IpPair::V4(..) => IPV4_LEN,
             IpPair::V6(..) => IPV6_LEN,
@@ -63,6 +74,18 @@ pub(super) struct Link {
     pub vni: u32,
     pub dst: Mac,
     pub src: Mac,
+}
+
+impl Link {
+    /// The link from a network's gateway to one of its ports.
+    pub fn from_gateway(network: &Network, ifindex: u32, port: &PortEntry) -> Link {
+        Link {
+            ifindex,
+            vni: port.vni,
+            dst: port.mac,
+            src: network.gateway_mac().0,
+        }
+    }
 }
 
 /// The ICMP or UDP header, or the beginning of a TCP header, and what the IP header needs to know.

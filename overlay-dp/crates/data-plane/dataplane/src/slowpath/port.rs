@@ -1,7 +1,7 @@
 //! Frames that containers send.
 
 use core::time::Duration;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_common::counters::DropReason;
 use overlay_common::layout::{FdbKey, NeighbourEntry, NeighbourKey, PORT_ROUTER, PortEntry};
@@ -189,25 +189,7 @@ impl<'a> FromPort<'a> {
 
     /// The link-layer addresses for a reply from the gateway to the sender.
     pub fn link(&self) -> Link {
-        Link {
-            ifindex: self.ifindex,
-            vni: self.port.vni,
-            dst: self.port.mac,
-            src: self.network.gateway_mac().0,
-        }
-    }
-
-    /// The gateway's IPv4 address, if it has one.
-    pub fn gateway4(&self) -> Option<Ipv4Addr> {
-        gateway4(self.network)
-    }
-
-    /// The gateway's IPv6 address, if it has one.
-    pub fn gateway6(&self) -> Option<Ipv6Addr> {
-        self.network.gateways().find_map(|gateway| match gateway {
-            IpAddr::V4(_) => None,
-            IpAddr::V6(ip) => Some(ip),
-        })
+        Link::from_gateway(self.network, self.ifindex, self.port)
     }
 
     /// Whether this is a router's ARP request from an address of its host that is also in the network.

@@ -4,7 +4,7 @@
 use core::time::Duration;
 
 use overlay_common::counters::DropReason;
-use overlay_common::wire::{IPV4_LEN, IPV6_LEN, PROTO_TCP, PROTO_UDP, be16};
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP, be16};
 
 use super::Output;
 use super::emit::Sink;
@@ -35,10 +35,7 @@ impl DnsClient {
 
     /// The largest UDP payload that fits the container's MTU, in bytes.
     pub fn max_payload(&self) -> u16 {
-        let headers = match self.ends {
-            IpPair::V4(..) => IPV4_LEN + HEAD_LEN,
-            IpPair::V6(..) => IPV6_LEN + HEAD_LEN,
-        };
+        let headers = self.ends.header_len() + HEAD_LEN;
         u16::try_from((self.mtu as usize).saturating_sub(headers)).unwrap_or(u16::MAX)
     }
 

@@ -3,6 +3,7 @@
 //! 4443 section 3.2), as from a router. With IPv4 it gets this even if it allows fragments (no DF).
 
 use core::time::Duration;
+use std::net::IpAddr;
 
 use overlay_common::counters::DropReason;
 use overlay_common::layout::FdbKey;
@@ -13,7 +14,7 @@ use super::emit::Sink;
 use super::icmp;
 use super::limit::Limiter;
 use super::message::IpPair;
-use super::port::FromPort;
+use super::port::{FromPort, gateway4};
 
 /// Sends the error, or drops the frame if it may not get one.
 pub(super) fn answer(
@@ -46,12 +47,15 @@ fn ends(from: &FromPort<'_>) -> Option<IpPair> {
     let packet = from.inner.get(ETH_LEN..)?;
     match from.ethertype {
         ETH_P_IP if !is_group(&from.dst) => {
-            let gateway = from.gateway4()?;
+            let gateway = gateway4(from.network)?;
             Some(IpPair::V4(gateway.octets(), icmp::v4_error_to(packet)?))
         }
         ETH_P_IPV6 => {
             // A gateway without an IPv6 address still has the link-local one of its MAC.
-            let gateway = from.gateway6();
+            let gateway = from.network.gateways().find_map(|gateway| match gateway {
+                IpAddr::V4(_) => None,
+                IpAddr::V6(ip) => Some(ip),
+            });
             let gateway = gateway.unwrap_or_else(|| from.network.gateway_mac().link_local());
             Some(IpPair::V6(gateway.octets(), icmp::v6_error_to(packet)?))
         }

@@ -240,15 +240,6 @@ fn ask(ifindex: u32, group: Option<Group>, sink: &mut Sink<'_, impl Output>) {
         Multicast::Off => all_routers(),
         Multicast::Snoop | Multicast::Flood => group,
     };
-    query::send(link(ifindex, port, network), gateway4(network), group, sink);
-}
-
-/// The link-layer addresses for messages from the gateway to the port.
-fn link(ifindex: u32, port: &PortEntry, network: &Network) -> Link {
-    Link {
-        ifindex,
-        vni: port.vni,
-        dst: port.mac,
-        src: network.gateway_mac().0,
-    }
+    let link = Link::from_gateway(network, ifindex, port);
+    query::send(link, gateway4(network), group, sink);
 }
