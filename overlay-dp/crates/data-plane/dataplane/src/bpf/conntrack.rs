@@ -15,29 +15,20 @@ use super::{Bpf, absent_is_fine};
 /// `BPF_F_CURRENT_NETNS`
 const CURRENT_NETNS: i32 = -1;
 
-/// What the programs must know about conntrack when they are loaded.
-#[derive(Hash)]
-pub(super) struct Setup {
-    /// How many established connections there is room for.
-    pub capacity: u32,
+/// How many established connections there is room for. A table that is pinned in `maps_dir` keeps its
+/// size. A new one gets room for `connections`.
+pub(super) fn capacity(maps_dir: &Path, connections: u32) -> u32 {
+    let pinned = MapInfo::from_pin(maps_dir.join(names::CT_TCP));
+    pinned.map_or(connections, |map| map.max_entries() / sizes::established(1))
 }
 
-impl Setup {
-    /// A table that is pinned in `maps_dir` keeps its size. A new one gets room for `connections`.
-    pub fn new(maps_dir: &Path, connections: u32) -> Setup {
-        let pinned = MapInfo::from_pin(maps_dir.join(names::CT_TCP));
-        Setup {
-            capacity: pinned.map_or(connections, |map| map.max_entries() / sizes::established(1)),
-        }
-    }
-
-    pub fn configure<'a>(&'a self, loader: &mut EbpfLoader<'a>) {
-        loader
-            .map_max_entries(names::CT_TCP, sizes::established(self.capacity))
-            .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(self.capacity))
-            .map_max_entries(names::CT_ORPHANS, self.capacity / QUOTA_DIVISOR)
-            .override_global(names::CT_CAPACITY, &self.capacity, true);
-    }
+/// Sizes the maps for this [`capacity`], and tells it to the programs.
+pub(super) fn configure<'a>(loader: &mut EbpfLoader<'a>, capacity: &'a u32) {
+    loader
+        .map_max_entries(names::CT_TCP, sizes::established(*capacity))
+        .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(*capacity))
+        .map_max_entries(names::CT_ORPHANS, capacity / QUOTA_DIVISOR)
+        .override_global(names::CT_CAPACITY, capacity, true);
 }
 
 impl Bpf {

@@ -142,8 +142,7 @@ impl Bpf {
         }
         let others = layouts::others(pin_dir)?;
         layouts::share_notes(&others, &maps_dir)?;
-        let conntrack = conntrack::Setup::new(&maps_dir, sizes::connections(small));
-        let conntrack_capacity = conntrack.capacity;
+        let conntrack_capacity = conntrack::capacity(&maps_dir, sizes::connections(small));
         let old_drops = counters::unpin_short_drops(&maps_dir)?;
         let settings = Settings {
             log_level: if options.has_log { 5 } else { 0 },
@@ -154,7 +153,7 @@ impl Bpf {
                 options.keeps_tunnel_gso || !overlay_host::kernel::can_clear_tunnel_gso()?,
             ),
             has_small_maps: small,
-            conntrack,
+            conntrack_capacity,
         };
         let object = Object::open(maps_dir.clone(), settings)?;
         let mut maps = Maps::open(&object)?;

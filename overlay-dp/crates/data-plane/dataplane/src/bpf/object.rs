@@ -36,7 +36,7 @@ pub(super) struct Settings {
     pub redispatch: u8,
     pub keeps_tunnel_gso: u8,
     pub has_small_maps: bool,
-    pub conntrack: conntrack::Setup,
+    pub conntrack_capacity: u32,
 }
 
 /// The object with its settings. All its maps exist and are pinned.
@@ -123,7 +123,7 @@ impl Object {
     fn parse(&self, private: &BTreeMap<OsString, PathBuf>) -> Result<Ebpf> {
         let settings = &self.settings;
         let mut loader = EbpfLoader::new();
-        settings.conntrack.configure(&mut loader);
+        conntrack::configure(&mut loader, &settings.conntrack_capacity);
         for (name, entries) in sizes::here(settings.has_small_maps) {
             loader.map_max_entries(name, entries);
         }
