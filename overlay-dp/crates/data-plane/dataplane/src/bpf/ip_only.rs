@@ -2,12 +2,11 @@
 //!
 //! It is a clsact filter on the outer end, so it outlives the agent, and goes with the interface.
 
-use std::sync::{Mutex, PoisonError};
-
 use anyhow::{Context, Result};
 use aya::Ebpf;
 use aya::programs::tc::{NlOptions, SchedClassifierLink};
 use aya::programs::{Link as _, SchedClassifier, TcAttachType};
+use parking_lot::Mutex;
 
 use super::hooks::attach_clsact;
 use super::resolver::LOADER;
@@ -36,11 +35,11 @@ impl IpOnlyFilter<'_> {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn attach(&self) -> Result<()> {
-        let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = LOADED.lock();
         let ebpf = match &mut *loaded {
             Some(ebpf) => ebpf,
             None => {
-                let mut loader = LOADER.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut loader = LOADER.lock();
                 let mut ebpf = loader.load(OBJECT)?;
                 program(&mut ebpf)?.load()?;
                 loaded.insert(ebpf)

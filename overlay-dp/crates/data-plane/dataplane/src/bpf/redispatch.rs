@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,6 +12,7 @@ use overlay_common::layout::names;
 use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, published};
 use overlay_core::datapath::Outcomes;
 use overlay_core::model::ip_addr;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -68,10 +68,7 @@ impl Redispatch {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn outcomes(&self, services: &[u32]) -> Result<Vec<Outcomes>> {
-        let mut last = self
-            .unanswered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.unanswered.lock();
         let read =
             |service: &u32| anyhow::Ok(found(self.events.get(service, 0))?.unwrap_or_default());
         let opened = services.iter().map(read).collect::<Result<Vec<_>>>()?;

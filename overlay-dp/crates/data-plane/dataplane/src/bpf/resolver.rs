@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -13,6 +13,7 @@ use aya::programs::links::FdLink;
 use aya::{Ebpf, EbpfLoader};
 use overlay_common::resolver::{DEADLINE, IMPATIENT_UDP, PROGRAM, SOCKETS, TCP, UDP, WATCHED};
 use overlay_core::datapath::LAYOUT_VERSION;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -80,7 +81,6 @@ impl ResolverProgram {
         fs::create_dir_all(all_hooks(pin_dir))?;
         let mut ebpf = LOADER
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .default_map_pin_directory(all_hooks(pin_dir))
             .load(OBJECT)?;
         let program = ebpf.program_mut(PROGRAM).context("it has no program")?;
