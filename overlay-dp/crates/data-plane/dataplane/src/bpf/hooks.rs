@@ -182,26 +182,21 @@ impl Bpf {
         self.prepare(&[(site, kind)])?;
         let program = site.program(kind);
         let pin = self.pin_path(site, kind, ifindex);
-        let attached = match kind {
+        let to = (interface, ifindex, site.direction());
+        let (attached, other) = match kind {
             HookKind::Xdp => {
-                let to = (interface, ifindex, site.direction());
                 self.attach_program::<Xdp>(program, &pin, to)?;
-                XDP
+                (XDP, HookKind::Tcx)
             }
             HookKind::Tcx if has_tcx() => {
-                let to = (interface, ifindex, site.direction());
                 self.attach_program::<SchedClassifier>(program, &pin, to)?;
-                site.one_of(TCX)
+                (site.one_of(TCX), HookKind::Xdp)
             }
             HookKind::Tcx => {
-                self.attach_filter(program, interface, site.direction())?;
-                site.one_of(CLSACT)
+                let program = self.program::<SchedClassifier>(program)?;
+                attach_clsact(program, interface, site.direction(), TC_PRIORITY, TC_HANDLE)?;
+                (site.one_of(CLSACT), HookKind::Xdp)
             }
-        };
-        let other = if kind == HookKind::Xdp {
-            HookKind::Tcx
-        } else {
-            HookKind::Xdp
         };
         self.detach_kind(site, other, interface, ifindex)?;
         Ok(attached)
@@ -308,29 +303,24 @@ impl Bpf {
             .with_context(|| format!("can't pin {}", pin.display()))?;
         Ok(())
     }
-
-    /// Attaches a clsact filter. It has no link, so it stays until it is removed by name.
-    fn attach_filter(&mut self, name: &str, interface: &str, way: TcAttachType) -> Result<()> {
-        let program = self.program::<SchedClassifier>(name)?;
-        let options = NlOptions {
-            priority: TC_PRIORITY,
-            handle: TC_HANDLE,
-            ..NlOptions::default()
-        };
-        attach_clsact(program, interface, way, options)
-    }
 }
 
-/// Attaches a clsact filter, or replaces the one with the same priority and handle.
+/// Attaches a clsact filter, or replaces the one with the same priority and handle. It has no link,
+/// so it stays until it is removed by name.
 pub(super) fn attach_clsact(
     program: &mut SchedClassifier,
     interface: &str,
     way: TcAttachType,
-    options: NlOptions,
+    priority: u16,
+    handle: TcHandle,
 ) -> Result<()> {
     // This fails if the qdisc already exists.
     let _ = tc::qdisc_add_clsact(interface);
-    let (priority, handle) = (options.priority, options.handle);
+    let options = NlOptions {
+        priority,
+        handle,
+        ..NlOptions::default()
+    };
     let id = match program.attach_with_options(interface, way, TcAttachOptions::Netlink(options)) {
         Ok(id) => id,
         Err(_) => {

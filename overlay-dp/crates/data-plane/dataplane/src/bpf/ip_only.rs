@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result};
 use aya::Ebpf;
-use aya::programs::tc::{NlOptions, SchedClassifierLink};
+use aya::programs::tc::SchedClassifierLink;
 use aya::programs::{Link as _, SchedClassifier, TcAttachType};
 use parking_lot::Mutex;
 
@@ -45,17 +45,8 @@ impl IpOnlyFilter<'_> {
                 loaded.insert(ebpf)
             }
         };
-        let options = NlOptions {
-            priority: PRIORITY,
-            handle: self.handle.into(),
-            ..NlOptions::default()
-        };
-        attach_clsact(
-            program(ebpf)?,
-            self.interface,
-            TcAttachType::Ingress,
-            options,
-        )
+        let (way, handle) = (TcAttachType::Ingress, self.handle.into());
+        attach_clsact(program(ebpf)?, self.interface, way, PRIORITY, handle)
     }
 
     /// Removes the filter, if the interface has it.
