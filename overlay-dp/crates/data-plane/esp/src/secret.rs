@@ -4,6 +4,7 @@ use std::fmt;
 
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::rand;
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
@@ -81,14 +82,8 @@ impl fmt::Debug for Secret {
 /// As hexadecimal digits.
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let digit = |nibble: u8| DIGITS[usize::from(nibble & 15)] as char;
-        // Allocated in full size, because growing would leave a copy behind.
-        let mut text = Zeroizing::new(String::with_capacity(2 * LEN));
-        for byte in self.to_bytes().iter() {
-            text.push(digit(byte >> 4));
-            text.push(digit(*byte));
-        }
+        // `encode` allocates the full size at once. Growing would leave a copy behind.
+        let text = Zeroizing::new(HEX.encode(self.to_bytes().as_slice()));
         serializer.serialize_str(&text)
     }
 }
@@ -98,16 +93,8 @@ impl<'de> Deserialize<'de> for Secret {
         let text = Zeroizing::new(String::deserialize(deserializer)?);
         let wrong = || serde::de::Error::custom("not a security association's secret");
         let mut bytes = Zeroizing::new([0; LEN]);
-        if text.len() != 2 * LEN {
+        if text.len() != 2 * LEN || HEX.decode_mut(text.as_bytes(), &mut bytes[..]).is_err() {
             return Err(wrong());
-        }
-        for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-            let [high, low] = pair else {
-                return Err(wrong());
-            };
-            let value = |digit: u8| (digit as char).to_digit(16).map(|value| value as u8);
-            let (high, low) = value(*high).zip(value(*low)).ok_or_else(wrong)?;
-            *byte = high << 4 | low;
         }
         Secret::from_bytes(&bytes).ok_or_else(wrong)
     }
