@@ -15,7 +15,6 @@ mod peer;
 mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_common::wire::Ip16;
@@ -336,8 +335,7 @@ fn give(
             break secret;
         }
     };
-    let sa = peer::inbound(&secret, peer)?;
-    peer.add_inbound(Arc::new(sa), now);
+    peer.add_inbound(&secret, now)?;
     *changed = true;
     Some(secret)
 }

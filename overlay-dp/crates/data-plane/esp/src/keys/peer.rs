@@ -48,11 +48,6 @@ pub(super) struct Peer {
     probe: Probe,
 }
 
-/// The security association for what `peer` sends with a secret that it was given.
-pub(super) fn inbound(secret: &Secret, peer: &Peer) -> Option<Inbound> {
-    Inbound::new(secret, peer.vtep)
-}
-
 impl Peer {
     pub fn new(vtep: Ip16) -> Peer {
         Peer {
@@ -249,13 +244,15 @@ impl Peer {
         self.unheard() < UNHEARD
     }
 
-    pub fn add_inbound(&mut self, sa: Arc<Inbound>, now: Duration) {
+    /// Starts to accept what the host seals with a secret. `None` if the cipher refuses it.
+    pub fn add_inbound(&mut self, secret: &Secret, now: Duration) -> Option<()> {
         self.inbound.push(Given {
-            sa,
+            sa: Arc::new(Inbound::new(secret, self.vtep)?),
             since: now,
             heard: false,
             until: None,
         });
+        Some(())
     }
 
     /// Sends to the host with this secret from now on. Returns true if it is a new one. One that
