@@ -51,9 +51,8 @@ impl CapturedFrame {
 
 /// The monotonic clock, in nanoseconds.
 fn now_ns() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    seconds * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
+    let now = Duration::try_from(clock_gettime(ClockId::Monotonic));
+    now.unwrap_or_default().as_nanos() as u64
 }
 
 /// The open tap.
@@ -138,10 +137,7 @@ impl Tap {
     /// # Errors
     /// Returns an error if the buffers can't be polled.
     pub fn read(&mut self, wait: Duration) -> Result<(Vec<CapturedFrame>, u64)> {
-        let timeout = Timespec {
-            tv_sec: wait.as_secs().cast_signed(),
-            tv_nsec: i64::from(wait.subsec_nanos()),
-        };
+        let timeout = Timespec::try_from(wait)?;
         let mut fds: Vec<PollFd<'_>> = self
             .buffers
             .iter()
