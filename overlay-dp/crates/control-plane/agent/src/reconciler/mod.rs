@@ -185,7 +185,7 @@ impl Reconciler {
             self.revision += 1;
             parts.egress.on_pods(&pods);
             let rules = pods.into_iter().map(|(ifindex, pod)| (ifindex, pod.rules));
-            parts.datapath.set_pod_rules(rules.collect());
+            parts.datapath.set_port_rules(rules.collect());
         }
     }
 

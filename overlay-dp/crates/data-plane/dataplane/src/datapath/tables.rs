@@ -194,8 +194,8 @@ impl Datapath {
         self.tables.write().resolved_set(ifindex, resolved);
     }
 
-    /// Sets the rules of all pods, by the ifindex of their ports.
-    pub fn set_pod_rules(&self, rules: BTreeMap<u32, RuleSets>) {
-        self.tables.write().pods_set(rules);
+    /// Sets the rules that ports have besides those of their networks, by ifindex.
+    pub fn set_port_rules(&self, rules: BTreeMap<u32, RuleSets>) {
+        self.tables.write().port_rules_set(rules);
     }
 }

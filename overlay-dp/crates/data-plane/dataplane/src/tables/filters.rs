@@ -47,9 +47,9 @@ pub(super) struct Filters {
 }
 
 impl Tables {
-    /// Sets the rules of all pods, by the ifindex of their ports. Rule sets with the same id must be
+    /// Sets the rules that ports have besides those of their networks, by ifindex. Rule sets with the same id must be
     /// equal.
-    pub fn pods_set(&mut self, pods: BTreeMap<u32, RuleSets>) {
+    pub fn port_rules_set(&mut self, pods: BTreeMap<u32, RuleSets>) {
         let before = std::mem::replace(&mut self.filters.pods, pods);
         let now = &self.filters.pods;
         let changed = before

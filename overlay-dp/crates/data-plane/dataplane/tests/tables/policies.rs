@@ -134,17 +134,17 @@ fn a_new_peer_of_many_pods_is_one_update() {
         (10..20).map(|ifindex| (ifindex, rules.clone())).collect()
     };
     // The rules come before their ports.
-    tables.pods_set(pods(100));
+    tables.port_rules_set(pods(100));
     for last in 10..20 {
         tables.port_up(last.into(), &task(last, None)).unwrap();
     }
     drain(&mut tables, &mut maps);
     assert!(maps.ports.values().all(|port| port.is_policed()));
     for peers in [101, 100] {
-        tables.pods_set(pods(peers));
+        tables.port_rules_set(pods(peers));
         assert_eq!(drain(&mut tables, &mut maps).len(), 1);
     }
-    tables.pods_set([].into());
+    tables.port_rules_set([].into());
     drain(&mut tables, &mut maps);
     assert!(maps.filters.is_empty() && maps.rules.is_empty());
 }
