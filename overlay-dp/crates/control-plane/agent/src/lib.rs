@@ -51,6 +51,7 @@ mod services;
 mod steps;
 mod subnets;
 mod test_frames;
+mod timer;
 mod udp_ports;
 mod underlay;
 mod verify;

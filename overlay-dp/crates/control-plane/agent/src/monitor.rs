@@ -21,11 +21,12 @@ use overlay_dataplane::slowpath::Bytes;
 use overlay_dataplane::tables::Tables;
 use overlay_dataplane::{Asked, Datapath, Inner, View};
 use overlay_netfilter::trace::Traces;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::egress::Egress;
 use crate::local::{ContainerPort, LocalState};
 use crate::policies::Domains;
+use crate::timer::wait_until;
 
 /// How long drops are reported after a client's last request.
 const LEASE: Duration = Duration::from_secs(3);
@@ -123,10 +124,7 @@ impl Monitor {
 
     /// Waits until nobody watches any more. Call [`Monitor::stop`] next. Cancel safe.
     pub async fn wait(&self) {
-        match &self.session {
-            Some(session) => sleep_until(session.until).await,
-            None => std::future::pending().await,
-        }
+        wait_until(self.session.as_ref().map(|session| session.until)).await;
     }
 
     /// Stops the reports.

@@ -27,7 +27,7 @@ use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_kubernetes::network_policy::Container;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
@@ -44,6 +44,7 @@ use crate::filters::sandbox::SandboxFilter;
 use crate::ifnames::router_ifname;
 use crate::local::{ContainerPort, LocalState};
 use crate::report::Report;
+use crate::timer::wait_until;
 use overlay_dataplane::SharedTables;
 
 /// How long after a restart to wait for other hosts to announce their tasks.
@@ -380,7 +381,7 @@ impl Egress {
         let check = self.learning.map(|(_, check)| check);
         tokio::select! {
             () = self.routers.wait() => {}
-            () = sleep_until(check.unwrap_or_else(Instant::now)), if check.is_some() => {}
+            () = wait_until(check) => {}
         }
     }
 

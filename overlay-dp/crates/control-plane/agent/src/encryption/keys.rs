@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use super::crypt::CryptState;
 use crate::reachability::Reachability;
+use crate::timer::wait_until;
 
 /// Maximum number of hosts that are asked at the same time.
 const AT_ONCE: usize = 16;
@@ -159,16 +160,10 @@ impl KeyBook {
                 asking.spawn(async move { (host, answer.await) });
             }
             let full = asking.len() >= AT_ONCE;
-            let wake_at = wake_at.filter(|_| !full);
-            let sleep = async {
-                match wake_at {
-                    Some(at) => tokio::time::sleep_until((self.begin + at).into()).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let wake_at = wake_at.filter(|_| !full).map(|at| self.begin + at);
             tokio::select! {
                 () = self.notify.notified() => {}
-                () = sleep => {}
+                () = wait_until(wake_at) => {}
                 Some(done) = asking.join_next() => {
                     if let Ok((host, answer)) = done {
                         self.heard(host, answer);

@@ -19,7 +19,7 @@ use overlay_esp::frame::Ports;
 use overlay_esp::keys::{KeyRequest, KeyResponse};
 use overlay_host::{Netlink, PuntPair};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use crypt::{CryptState, CryptThreads};
 pub use keys::KeyBook;
@@ -27,6 +27,7 @@ pub use keys::KeyBook;
 use crate::options::Options;
 use crate::peer::{self, AgentRequest};
 use crate::reachability::Reachability;
+use crate::timer::wait_until;
 use overlay_dataplane::SharedTables;
 
 /// How long a host may take to be connected before a request to it fails.
@@ -198,10 +199,7 @@ impl Encryption {
 
     /// Waits until [`Encryption::end_hold`] is due. Cancel safe.
     pub async fn wait(&self) {
-        match &self.hold {
-            Some(hold) => sleep_until(hold.until).await,
-            None => std::future::pending().await,
-        }
+        wait_until(self.hold.as_ref().map(|hold| hold.until)).await;
     }
 
     /// Undoes [`Encryption::hold`]. [`Encryption::reconcile`] must follow.

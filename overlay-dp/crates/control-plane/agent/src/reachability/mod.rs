@@ -23,7 +23,6 @@ mod tests;
 
 use std::cell::LazyCell;
 use std::collections::HashMap;
-use std::future;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,6 +41,8 @@ pub use route::{Hop, NO_MAC, Route};
 pub use status::{PeerStatus, Usage};
 pub use table::Action;
 use table::{PeerTable, Swim};
+
+use crate::timer::wait_until;
 
 /// Whether and how each peer is reachable. The event loop, the prober and the key negotiation share it.
 pub struct Reachability {
@@ -215,10 +216,7 @@ impl Reachability {
     }
 
     async fn sleep_until(&self, deadline: Option<Duration>) {
-        match deadline {
-            Some(at) => tokio::time::sleep_until((self.started + at).into()).await,
-            None => future::pending().await,
-        }
+        wait_until(deadline.map(|at| self.started + at)).await;
     }
 
     fn status_of(&self, member: Member) -> PeerStatus {

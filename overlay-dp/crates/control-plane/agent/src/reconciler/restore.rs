@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use overlay_dataplane::LINKS;
 use overlay_host::{HostEvent, name_of};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::foreign::REMEDY;
 use super::{Components, ExpectedConfig, Reconciler};
 use crate::ifnames::{router_ifname, router_vni};
+use crate::timer::wait_until;
 
 impl Reconciler {
     /// Schedules a check of the interfaces that a change on the host concerns.
@@ -66,16 +67,8 @@ impl Reconciler {
 
     /// Waits until [`Reconciler::restore_drifted`] is due. Cancel safe.
     pub async fn wait(&self) {
-        match self
-            .drift
-            .due()
-            .into_iter()
-            .chain(self.additions.due())
-            .min()
-        {
-            Some(due) => sleep_until(due).await,
-            None => std::future::pending().await,
-        }
+        let deadlines = self.drift.due().into_iter().chain(self.additions.due());
+        wait_until(deadlines.min()).await;
     }
 
     /// Restores the interfaces that have changed.

@@ -7,7 +7,6 @@
 mod lookup;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::future;
 use std::net::IpAddr;
 use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
@@ -19,6 +18,7 @@ use overlay_host::{HostEvent, Netlink, Uplink};
 use lookup::RouteLookup;
 
 use crate::reachability::{Hop, NO_MAC, Route};
+use crate::timer::wait_until;
 
 /// How long to collect changes before a lookup.
 const GATHER: Duration = Duration::from_millis(50);
@@ -208,10 +208,8 @@ impl NextHops {
 
     /// Waits until it is time to look up marked VTEPs.
     pub async fn wait(&self) {
-        match self.due {
-            _ if !self.coming.is_empty() => {}
-            Some(at) => tokio::time::sleep_until(at.into()).await,
-            None => future::pending().await,
+        if self.coming.is_empty() {
+            wait_until(self.due).await;
         }
     }
 
