@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::select_ok;
 use ipnetwork::IpNetwork;
 use overlay_api::paths::PathCheck;
 use overlay_cluster::Cluster;
@@ -74,6 +75,26 @@ pub async fn request<T: DeserializeOwned>(
 ) -> Result<T> {
     let request = serde_json::to_vec(request)?;
     decode(&cluster.request(host, &request, timeout).await?)
+}
+
+/// Sends a request to several managers at once, and returns the first response that is no error.
+pub(crate) async fn request_any<T: DeserializeOwned>(
+    cluster: &Cluster,
+    managers: Vec<HostId>,
+    message: &AgentRequest,
+    timeout: Duration,
+) -> Result<T> {
+    ensure!(!managers.is_empty(), "there is no other manager");
+    let send = |host| Box::pin(request(cluster, host, message, timeout));
+    Ok(select_ok(managers.into_iter().map(send)).await?.0)
+}
+
+/// The managers other than this host.
+pub(crate) fn other_managers(cluster: &Cluster) -> Vec<HostId> {
+    let me = cluster.me().id;
+    let mut managers = cluster.state(|state| Vec::from_iter(state.managers().map(|host| host.id)));
+    managers.retain(|id| *id != me);
+    managers
 }
 
 /// The reverse of [`response`].

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::join_all;
 use ipnetwork::IpNetwork;
 use overlay_cluster::{Cluster, Event};
 use overlay_core::backoff::Backoff;
@@ -93,20 +93,12 @@ impl ClusterLans {
 
     /// The subnets of all hosts. A worker asks the managers, and goes without if none responds.
     pub async fn all(&self) -> BTreeSet<IpNetwork> {
-        let managers = self.other_managers();
+        let managers = peer::other_managers(&self.cluster);
         if self.cluster.me().manager || managers.is_empty() {
             return self.known();
         }
-        let query = |id| {
-            Box::pin(peer::request(
-                &self.cluster,
-                id,
-                &AgentRequest::Lans,
-                QUERY_TIMEOUT,
-            ))
-        };
-        match select_ok(managers.into_iter().map(query)).await {
-            Ok((lans, _)) => lans,
+        match peer::request_any(&self.cluster, managers, &AgentRequest::Lans, QUERY_TIMEOUT).await {
+            Ok(lans) => lans,
             Err(error) => {
                 tracing::warn!("can't keep a new network clear of other hosts' LANs: {error:#}");
                 BTreeSet::new()
@@ -138,21 +130,11 @@ impl ClusterLans {
         all.map(|(host, _, problem)| (host, problem)).collect()
     }
 
-    fn other_managers(&self) -> Vec<HostId> {
-        self.cluster.state(|state| {
-            state
-                .managers()
-                .map(|host| host.id)
-                .filter(|id| *id != self.me)
-                .collect()
-        })
-    }
-
     async fn report(self: Arc<Self>) {
         let mut backoff = BACKOFF;
         loop {
             let (managers, own) = (
-                self.other_managers(),
+                peer::other_managers(&self.cluster),
                 self.hosts.lock().get(&self.me).cloned(),
             );
             let mut delay = Duration::MAX;

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
-use futures_util::future::select_ok;
+use anyhow::{Context as _, Result};
 use overlay_core::model::HostId;
 use overlay_dataplane::SharedTables;
 use tokio::time::sleep;
@@ -83,19 +82,7 @@ impl AgentHandle {
         if let Ok(hosts) = self.own_down_nodes() {
             return Ok(hosts);
         }
-        let (cluster, me) = (&self.cluster, self.cluster.me().id);
-        let mut managers =
-            cluster.state(|state| Vec::from_iter(state.managers().map(|host| host.id)));
-        managers.retain(|id| *id != me);
-        ensure!(!managers.is_empty(), "there is no other manager");
-        let request = |id| {
-            Box::pin(peer::request(
-                cluster,
-                id,
-                &AgentRequest::DownNodes,
-                peer::TIMEOUT,
-            ))
-        };
-        Ok(select_ok(managers.into_iter().map(request)).await?.0)
+        let (managers, request) = (peer::other_managers(&self.cluster), AgentRequest::DownNodes);
+        peer::request_any(&self.cluster, managers, &request, peer::TIMEOUT).await
     }
 }
