@@ -499,7 +499,7 @@ pub struct ChecksumOffload {
 }
 
 /// What has come in answer to probes.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeCounters {
     /// In time.
     pub answers: u64,

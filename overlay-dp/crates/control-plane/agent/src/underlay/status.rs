@@ -57,12 +57,7 @@ impl Underlay {
 
     /// The prober's counters.
     pub fn probe_counters(&self) -> ProbeCounters {
-        let probes = self.peers.read(|table| table.probes.counters());
-        ProbeCounters {
-            answers: probes.answers,
-            late: probes.late,
-            unknown: probes.unknown,
-        }
+        self.peers.read(|table| table.probes.counters())
     }
 
     /// How the other VTEPs are reached, sorted by address.

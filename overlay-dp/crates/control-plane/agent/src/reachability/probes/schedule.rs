@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_api::{ChecksumState, DataPath};
+use overlay_api::{ChecksumState, DataPath, ProbeCounters};
 use overlay_common::echo;
 use overlay_common::wire::{IPV4_LEN, IPV6_LEN, UDP_LEN};
 use overlay_core::model::{MAX_MESH, is_path_addr};
@@ -69,19 +69,8 @@ pub struct Report {
     pub checksums: ChecksumState,
 }
 
-/// Numbers of answers received.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
-    /// Answers that came in time.
-    pub answers: u64,
-    /// Answers that came after their probe had been counted as lost.
-    pub late: u64,
-    /// Packets that didn't answer any probe of ours.
-    pub unknown: u64,
-}
-
 /// All VTEPs that are probed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ProbeSchedule {
     /// Whether checksum probes are sent.
     checksums: bool,
@@ -95,7 +84,7 @@ pub struct ProbeSchedule {
     changed: BTreeSet<IpAddr>,
     /// Until when the probes sent so far have used up the rate.
     spent: Duration,
-    counters: Counters,
+    counters: ProbeCounters,
 }
 
 impl ProbeSchedule {
@@ -103,13 +92,7 @@ impl ProbeSchedule {
     pub fn new(checksums: bool) -> ProbeSchedule {
         ProbeSchedule {
             checksums,
-            targets: HashMap::new(),
-            idle: HashSet::new(),
-            recheck_at: Duration::ZERO,
-            agenda: Agenda::default(),
-            changed: BTreeSet::new(),
-            spent: Duration::ZERO,
-            counters: Counters::default(),
+            ..ProbeSchedule::default()
         }
     }
 
@@ -244,7 +227,7 @@ impl ProbeSchedule {
     }
 
     /// Numbers of answers received.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> ProbeCounters {
         self.counters
     }
 
