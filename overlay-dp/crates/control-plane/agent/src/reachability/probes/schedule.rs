@@ -112,10 +112,7 @@ impl ProbeSchedule {
 
     /// Makes a VTEP's checksum probe due, because its host has another hook.
     pub fn recheck_checksums(&mut self, vtep: IpAddr, now: Duration) {
-        if let Some(target) = self.targets.get_mut(&vtep) {
-            target.checksums.path_changed(now);
-            self.agenda.changed(vtep);
-        }
+        self.update(vtep, |target| target.checksums.path_changed(now));
     }
 
     /// Starts to probe a VTEP over a link with an MTU of `limit` bytes. If it is probed already,
@@ -138,11 +135,10 @@ impl ProbeSchedule {
     /// Probes a VTEP now, and searches for its MTU again, because the path behind its address is
     /// another one.
     pub fn path_changed(&mut self, vtep: IpAddr, now: Duration) {
-        if let Some(target) = self.targets.get_mut(&vtep) {
+        self.update(vtep, |target| {
             target.mtu.path_silent();
             target.due = target.due.min(now);
-            self.agenda.changed(vtep);
-        }
+        });
     }
 
     /// Stops probing a VTEP.
@@ -166,18 +162,12 @@ impl ProbeSchedule {
 
     /// Starts a quick check of a VTEP, because its host is reported down.
     pub(in crate::reachability) fn suspect(&mut self, vtep: IpAddr, now: Duration) {
-        if let Some(target) = self.targets.get_mut(&vtep) {
-            target.suspect(now);
-            self.agenda.changed(vtep);
-        }
+        self.update(vtep, |target| target.suspect(now));
     }
 
     /// Notes that a VTEP's host is up.
     pub(in crate::reachability) fn trust(&mut self, vtep: IpAddr) {
-        if let Some(target) = self.targets.get_mut(&vtep) {
-            target.trust();
-            self.agenda.changed(vtep);
-        }
+        self.update(vtep, ProbeTarget::trust);
     }
 
     /// Discards the result of a quick check, and starts another.
@@ -367,6 +357,14 @@ impl ProbeSchedule {
             size,
             checksum: kind == ProbeKind::Checksum,
         })
+    }
+
+    /// Changes the state of a VTEP, if it is probed, and has it polled again.
+    fn update(&mut self, vtep: IpAddr, change: impl FnOnce(&mut ProbeTarget)) {
+        if let Some(target) = self.targets.get_mut(&vtep) {
+            change(target);
+            self.agenda.changed(vtep);
+        }
     }
 
     /// When the rate allows another probe.
