@@ -109,7 +109,7 @@ impl Agent {
         // This must be true twice in a row, because an event may still be on its way to the queue.
         let is_known = std::mem::replace(&mut self.was_known, is_known) && is_known;
         if is_known {
-            self.parts.dns.end_learning();
+            self.parts.dns.resolver().end_learning();
         }
         if datapath.bpf().has_other_layouts() {
             datapath.swap_when_known(is_known);

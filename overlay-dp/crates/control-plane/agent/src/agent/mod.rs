@@ -153,7 +153,7 @@ impl Agent {
             let parts = &mut self.parts;
             let slow = parts.datapath.slow();
             let is_taking_over =
-                parts.datapath.bpf().has_other_layouts() || parts.dns.is_learning();
+                parts.datapath.bpf().has_other_layouts() || parts.dns.resolver().is_learning();
             tokio::select! {
                 Some(call) = self.calls.recv() => {
                     self.catch_up().await;

@@ -13,7 +13,6 @@ mod seen;
 mod thread;
 mod watch;
 
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -260,21 +259,6 @@ impl Dns {
                  hosts, nor use policies by DNS name: {error:#}"
             );
         }
-    }
-
-    /// Counters of what was done with queries.
-    pub fn counters(&self) -> BTreeMap<String, u64> {
-        self.resolver.counters()
-    }
-
-    /// Whether queries wait for other hosts to announce their endpoints, after a restart.
-    pub fn is_learning(&self) -> bool {
-        self.resolver.is_learning()
-    }
-
-    /// Ends that wait.
-    pub fn end_learning(&self) {
-        self.resolver.end_learning();
     }
 
     /// Leaves new queries of Docker's containers to the next agent, or to Docker. The future is ready when those in

@@ -45,11 +45,6 @@ impl Checksums {
         }
     }
 
-    /// Whether containers' interfaces should have the offload.
-    fn offload(&self) -> bool {
-        self.offload
-    }
-
     /// Notes that the last agent turned the offload off.
     fn found_off(&mut self) {
         self.offload = false;
@@ -177,7 +172,7 @@ impl Ports {
         datapath: &Datapath,
     ) -> Result<()> {
         let inside = port.open_container(&self.attacher.host).await?;
-        let (offload, ifname) = (self.checksums.offload(), &port.local.ifname);
+        let (offload, ifname) = (self.checksums.offload, &port.local.ifname);
         // Entering the namespace is most of what a port adds to a start.
         let has_checksums = inside.run(|| match has_checksum_offload(ifname) {
             Ok(true) => set_offloads(ifname, offload).map(|()| true),
@@ -193,7 +188,7 @@ impl Ports {
 
     /// Completes the offloads of a new port. The setting may have changed since it was created.
     pub(super) fn correct_offloads(&self, new: &NewPort, datapath: &Datapath) -> Result<()> {
-        let (offload, ifname) = (self.checksums.offload(), &new.port.local.ifname);
+        let (offload, ifname) = (self.checksums.offload, &new.port.local.ifname);
         if offload != new.offload {
             new.inside.run(|| set_offloads(ifname, offload))??;
         }
@@ -202,13 +197,13 @@ impl Ports {
 
     async fn renew_offloads(&self, port: &ContainerPort, datapath: &Datapath) -> Result<()> {
         let inside = port.open_container(&self.attacher.host).await?;
-        let offload = self.checksums.offload();
+        let offload = self.checksums.offload;
         inside.run(|| set_offloads(&port.local.ifname, offload))??;
         set_host_end(port, &inside, datapath)
     }
 
     fn share_offload(&self) {
-        let offload = self.checksums.offload();
+        let offload = self.checksums.offload;
         self.attacher.offload.store(offload, Ordering::Relaxed);
     }
 }
@@ -245,12 +240,12 @@ mod tests {
         let mut checksums = Checksums::new(false);
         assert!(!checksums.update(vec![], LATER));
         assert!(checksums.update(vec![A], LATER));
-        assert!(!checksums.offload());
+        assert!(!checksums.offload);
         assert!(!checksums.update(vec![A, B], LATER));
         assert!(!checksums.update(vec![B], LATER));
-        assert!(!checksums.offload());
+        assert!(!checksums.offload);
         assert!(checksums.update(vec![], LATER));
-        assert!(checksums.offload());
+        assert!(checksums.offload);
     }
 
     #[test]
@@ -258,19 +253,19 @@ mod tests {
         let mut checksums = Checksums::new(false);
         checksums.found_off();
         assert!(!checksums.update(vec![], KEPT / 2));
-        assert!(!checksums.offload());
+        assert!(!checksums.offload);
         let mut asked = Checksums::new(false);
         asked.found_off();
         assert!(!asked.update(vec![A], KEPT / 4));
         assert!(asked.update(vec![], KEPT / 2), "they were asked");
         assert!(checksums.update(vec![], KEPT));
-        assert!(checksums.offload());
+        assert!(checksums.offload);
     }
 
     #[test]
     fn xdp_on_ports_never_has_it() {
         let mut checksums = Checksums::new(true);
         assert!(!checksums.update(vec![], LATER));
-        assert!(!checksums.offload());
+        assert!(!checksums.offload);
     }
 }

@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use inbound::Inbound;
+pub use nat_path::relay_problem;
 pub use path_mtus::PathMtus;
 pub use peer::{Cleartext, Peer, Site};
 use probes::ProbeSchedule;
@@ -99,11 +100,6 @@ impl Reachability {
     pub(crate) fn status(&self, host: HostId) -> Option<PeerStatus> {
         let mut members = self.cluster.members().into_iter();
         Some(self.status_of(members.find(|it| it.host.id == host)?))
-    }
-
-    /// Why this host is cut off behind its NAT, if it is.
-    pub(crate) fn relay_problem(&self) -> Option<String> {
-        nat_path::relay_problem(&self.cluster)
     }
 
     /// For how long a host has answered no probe. `None` if it never has.

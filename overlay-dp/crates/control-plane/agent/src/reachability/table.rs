@@ -3,7 +3,7 @@
 //! Peers are keyed by host and paths by VTEP: a static VTEP has no host, and a host that is down
 //! shares its address with one that has taken it over.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -100,11 +100,6 @@ impl PeerTable {
         if let Some(peer) = self.peers.get(&id).filter(|peer| peer.is_down()) {
             self.probes.recheck(peer.host().vtep, now);
         }
-    }
-
-    /// Sets the VTEPs of the hosts with which this one needs no connection. They are probed seldom.
-    pub fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
-        self.probes.set_idle(idle, now);
     }
 
     /// Sets the MAC with which a peer has proven its private address in this host's LAN.

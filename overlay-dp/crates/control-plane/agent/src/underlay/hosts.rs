@@ -69,7 +69,8 @@ impl Underlay {
                 let members = self.cluster.members().into_iter();
                 let idle = members.filter(|member| !member.me && !member.neighbour);
                 let idle = idle.map(|it| it.host.vtep).collect();
-                self.peers.update(|table, now| table.set_idle(idle, now));
+                self.peers
+                    .update(|table, now| table.probes.set_idle(idle, now));
             }
             Event::EndpointUp { host, endpoint } | Event::EndpointChanged { host, endpoint } => {
                 if let Some(vtep) = self.vtep_of(*host) {

@@ -15,6 +15,7 @@ use overlay_host::Uplink;
 
 use super::Underlay;
 use crate::reachability::probes::FLOOR;
+use crate::reachability::relay_problem;
 use crate::report::Report;
 
 impl Underlay {
@@ -32,7 +33,7 @@ impl Underlay {
         for problem in self.cluster.paths().problems() {
             report.add(Code::NatTraversal, "NAT traversal", problem);
         }
-        if let Some(problem) = self.peers.relay_problem() {
+        if let Some(problem) = relay_problem(&self.cluster) {
             report.push(Finding::new(Code::NatTraversal, "NAT traversal", problem).about(me.id));
         }
         let problems: HashMap<IpAddr, &str> = self.next_hops.problems().collect();

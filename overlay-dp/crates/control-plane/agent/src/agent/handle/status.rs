@@ -258,7 +258,7 @@ fn status(agent: &Agent) -> Result<(Status, HookCheck)> {
         ports: local.containers().count(),
         stats,
         drops,
-        names: parts.dns.counters(),
+        names: parts.dns.resolver().counters(),
         conntrack: bpf.conntrack()?,
         fdb_capacity: bpf.fdb_capacity(),
         map_backlog: bpf.backlog(),

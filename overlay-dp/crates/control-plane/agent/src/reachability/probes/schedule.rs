@@ -149,7 +149,7 @@ impl ProbeSchedule {
     }
 
     /// Sets which VTEPs are probed seldom. Others may be among them.
-    pub(in crate::reachability) fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
+    pub fn set_idle(&mut self, idle: HashSet<IpAddr>, now: Duration) {
         let before = std::mem::replace(&mut self.idle, idle);
         for vtep in before.difference(&self.idle) {
             if let Some(target) = self.targets.get_mut(vtep) {
@@ -333,7 +333,7 @@ impl ProbeSchedule {
                     kind,
                 )
             }
-            ProbeKind::Size | ProbeKind::Control => match target.search()? {
+            ProbeKind::Size | ProbeKind::Control => match target.mtu.poll()? {
                 PmtuProbe::Size(size) => (size, ProbeKind::Size),
                 PmtuProbe::Control => (smallest, ProbeKind::Control),
             },

@@ -7,7 +7,7 @@ use overlay_common::echo::Says;
 
 use super::agenda::Rank;
 use super::checksums::ChecksumProbes;
-use super::pmtu::{Pmtu, PmtuProbe};
+use super::pmtu::Pmtu;
 use super::window::Window;
 
 /// Time after which a probe counts as lost.
@@ -189,11 +189,6 @@ impl ProbeTarget {
     pub fn check_size(&mut self, now: Duration) {
         self.due = self.due.min(now);
         (self.large_next, self.large_due) = (true, Some(now));
-    }
-
-    /// The next probe of the MTU search.
-    pub fn search(&mut self) -> Option<PmtuProbe> {
-        self.mtu.poll()
     }
 
     /// Remembers a probe that was sent.
