@@ -36,7 +36,7 @@ impl Addresses {
             let taken = self.ask(vni, take, |_, _, _| None).await;
             self.state.lock().names.remove(&waiting);
             if let Err(error) = taken {
-                self.with(&mut |leases, state, _| leases.gave_up(state, vni, Some(*ip)));
+                self.with(|leases, state, _| leases.gave_up(state, vni, Some(*ip)));
                 self.free_floating(vni, &ips[..count]);
                 return Err(error);
             }

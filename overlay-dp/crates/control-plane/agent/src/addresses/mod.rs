@@ -166,14 +166,13 @@ impl Addresses {
             let mac = Some(endpoint.mac).filter(|mac| network.mac_at(offset) != *mac);
             Some(HeldAddress { offset, mac })
         });
-        let mut state = self.state.lock();
-        if let Some(held) = held {
-            state.leases.keep(vni, held.offset);
-            if let Some(mac) = held.mac {
-                state.leases.keep_mac(vni, mac);
+        match held {
+            Some(held) => self.keep_offset(vni, &endpoint.name, held.offset, held.mac),
+            None => {
+                let key = (vni, endpoint.name.clone());
+                self.state.lock().names.insert(key, None);
             }
         }
-        state.names.insert((vni, endpoint.name.clone()), held);
     }
 
     /// Marks an offset as used by `name`, which has had it since before the start.
@@ -278,7 +277,7 @@ impl Addresses {
         if let (Some(ip), None, true) =
             (request.ip, request.mac, request.network.has_external_ipam())
             && let Some(offset) =
-                self.with(&mut |leases, state, me| leases.take_unleased(state, me, vni, ip))
+                self.with(|leases, state, me| leases.take_unleased(state, me, vni, ip))
         {
             let mac = self.take_alternative_mac(&request.network, offset);
             return Ok(HeldAddress { offset, mac });
@@ -293,9 +292,7 @@ impl Addresses {
             None => leases.take_spare(state, me, vni),
         };
         let offset = self.ask(vni, take, spare).await.inspect_err(|_| {
-            let leases = &mut self.state.lock().leases;
-            self.cluster
-                .state(|state| leases.gave_up(state, vni, request.ip));
+            self.with(|leases, state, _| leases.gave_up(state, vni, request.ip));
         })?;
         let own = |mac: &MacAddr| request.network.mac_at(offset) != *mac;
         let mut mac = request.mac.filter(own);
@@ -381,7 +378,7 @@ impl Addresses {
         taken
     }
 
-    fn with<R>(&self, act: &mut impl FnMut(&mut Leases, &ClusterState, HostId) -> R) -> R {
+    fn with<R>(&self, act: impl FnOnce(&mut Leases, &ClusterState, HostId) -> R) -> R {
         let leases = &mut self.state.lock().leases;
         self.cluster.state(|state| act(leases, state, self.me))
     }
@@ -431,15 +428,12 @@ impl Addresses {
 
     /// Addresses that are leased to this host but neither in use nor kept as spares.
     pub fn unused(&self) -> Vec<Surplus> {
-        let own = self.state.lock();
-        self.cluster
-            .state(|state| own.leases.surplus(state, self.me))
+        self.with(|leases, state, me| leases.surplus(state, me))
     }
 
     /// Addresses in use here that belong to another host according to the cluster state.
     pub fn lost(&self) -> Vec<(Vni, u32)> {
-        let own = self.state.lock();
-        self.cluster.state(|state| own.leases.lost(state, self.me))
+        self.with(|leases, state, me| leases.lost(state, me))
     }
 
     /// Returns and requests addresses for as long as the agent runs.
@@ -473,10 +467,7 @@ impl Addresses {
             bail!("the managers have no quorum");
         }
         self.cluster.check_leases().await?;
-        let returns = {
-            let leases = &mut self.state.lock().leases;
-            self.cluster.state(|state| leases.returns(state, self.me))
-        };
+        let returns = self.with(|leases, state, me| leases.returns(state, me));
         if !returns.is_empty() {
             // Save the cluster state before the leases. Once a return shows in it, the leases
             // forget that return, so after a restart with an older state the address could be used
@@ -503,10 +494,7 @@ impl Addresses {
                 Err(error) => return Err(error.into()),
             }
         }
-        let wants = {
-            let own = self.state.lock();
-            self.cluster.state(|state| own.leases.wants(state, self.me))
-        };
+        let wants = self.with(|leases, state, me| leases.wants(state, me));
         for (vni, want) in wants {
             match self.cluster.grant(vni, want).await {
                 Ok(_) => {}
