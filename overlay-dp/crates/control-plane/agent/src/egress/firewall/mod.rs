@@ -40,7 +40,7 @@ use overlay_netfilter::nftables::Nftables;
 use overlay_netfilter::trace::Traces;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use events::{Due, Events};
@@ -75,7 +75,7 @@ pub struct Firewall {
     /// The name of our nftables table.
     table: String,
     reconciler: Arc<Mutex<Reconciler>>,
-    task: JoinHandle<()>,
+    task: JoinSet<()>,
 }
 
 /// What the task is asked to do.
@@ -106,7 +106,7 @@ impl Firewall {
         let (done, applied) = watch::channel((0, None));
         let committed = Arc::<Mutex<Update>>::default();
         let shared = (Arc::clone(&reconciler), Arc::clone(&committed));
-        let task = tokio::spawn(run(shared, events, requests, done));
+        let task = JoinSet::from_iter([run(shared, events, requests, done)]);
         Ok(Firewall {
             staged: Update::default(),
             committed,
@@ -258,17 +258,11 @@ impl Firewall {
     }
 
     /// Stops the task, once it has finished what it is applying.
-    pub async fn stop(self) {
-        self.task.abort();
+    pub async fn stop(mut self) {
+        self.task.abort_all();
         let reconciler = Arc::clone(&self.reconciler);
         // Waits for whoever holds the lock.
         let _ = spawn_blocking(move || drop(reconciler.lock())).await;
-    }
-}
-
-impl Drop for Firewall {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -14,7 +14,7 @@ use overlay_dataplane::slowpath::EchoReply;
 use overlay_host::set_udp_checksums;
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, watch};
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 
 pub use by_path::PathProbes;
 
@@ -32,7 +32,7 @@ const FLOOD_PAUSE: Duration = Duration::from_millis(5);
 /// The task that sends probes and reads their replies. Dropping this stops it.
 pub struct Prober {
     socket: watch::Sender<Arc<UdpSocket>>,
-    task: AbortHandle,
+    _task: JoinSet<()>,
 }
 
 impl Prober {
@@ -48,8 +48,8 @@ impl Prober {
         port: u16,
     ) -> io::Result<Prober> {
         let (socket, sockets) = watch::channel(Arc::new(UdpSocket::from_std(socket)?));
-        let task = tokio::spawn(run(peers, sockets, others, port)).abort_handle();
-        Ok(Prober { socket, task })
+        let _task = JoinSet::from_iter([run(peers, sockets, others, port)]);
+        Ok(Prober { socket, _task })
     }
 
     /// Continues with another socket.
@@ -60,12 +60,6 @@ impl Prober {
         self.socket
             .send_replace(Arc::new(UdpSocket::from_std(socket)?));
         Ok(())
-    }
-}
-
-impl Drop for Prober {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
