@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
 
 use anyhow::{Result, bail};
 use http_body_util::Empty;
@@ -15,7 +14,6 @@ use hyper::header::{CONNECTION, HOST, USER_AGENT};
 use hyper_util::rt::TokioIo;
 use overlay_api::NetnsSpec;
 use overlay_core::health::{Health, HealthCheck, HttpPath, Probe};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -119,26 +117,18 @@ impl Target {
 
     async fn attempt(&self) -> Result<()> {
         let (netns, ip) = (self.netns.clone(), self.ip);
-        let made = tokio::task::spawn_blocking(move || -> Result<OwnedFd> {
-            Ok(open_netns(&netns)?.run(|| tcp_socket(ip))??)
-        });
-        let socket = TcpSocket::from_std_stream(made.await??.into());
+        let open = move || match ip {
+            IpAddr::V4(_) => TcpSocket::new_v4(),
+            IpAddr::V6(_) => TcpSocket::new_v6(),
+        };
+        let made = tokio::task::spawn_blocking(move || anyhow::Ok(open_netns(&netns)?.run(open)??));
+        let socket = made.await??;
         let stream = socket.connect((ip, self.check.probe.port()).into()).await?;
         match &self.check.probe {
             Probe::Tcp(_) => Ok(()),
             Probe::Http(_, path) => get(stream, ip, path).await,
         }
     }
-}
-
-/// Opens a socket in the calling thread's network namespace.
-fn tcp_socket(ip: IpAddr) -> rustix::io::Result<OwnedFd> {
-    let family = match ip {
-        IpAddr::V4(_) => AddressFamily::INET,
-        IpAddr::V6(_) => AddressFamily::INET6,
-    };
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    socket_with(family, SocketType::STREAM, flags, None)
 }
 
 async fn get(stream: TcpStream, ip: IpAddr, path: &HttpPath) -> Result<()> {
