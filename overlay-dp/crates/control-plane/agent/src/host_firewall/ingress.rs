@@ -113,16 +113,13 @@ pub async fn spare_ranges_in_use() -> Result<BTreeSet<IpNetwork>> {
 /// Where the containers of one of our networks reach the host. Swarm's tasks use Docker's bridge.
 fn routers(network: &Network) -> impl Iterator<Item = Bridge> {
     let router = named(&router_ifname(network.vni)).filter(|_| network.is_routed_by_hosts());
-    let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6.subnet);
-    [network.subnet]
-        .into_iter()
-        .chain(ipv6)
-        .filter_map(move |address| {
-            Some(Bridge {
-                interface: router.clone()?,
-                address,
-            })
+    let subnets = network.subnets().map(|family| family.subnet);
+    subnets.filter_map(move |address| {
+        Some(Bridge {
+            interface: router.clone()?,
+            address,
         })
+    })
 }
 
 /// Describes a check's paths. Before a migration, its network doesn't exist.

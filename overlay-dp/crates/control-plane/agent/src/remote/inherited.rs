@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use overlay_common::layout::{FdbEntry, FdbKey};
 use overlay_core::cluster_state::ClusterState;
-use overlay_core::model::{Endpoint, MacAddr, Stack, Vni, ip_addr, placeholder};
+use overlay_core::model::{Endpoint, MacAddr, Vni, ip_addr, placeholder};
 use overlay_core::policy::identity;
 use overlay_dataplane::tables::MapContents;
 
@@ -74,27 +74,23 @@ impl<'a> Reader<'a> {
         };
         let vip = self.vips.get(&service);
         let swarm_vip = vip.filter(|_| network.is_swarm());
+        let first = *ips.first()?;
+        let label = placeholder::for_endpoint(first);
         Some(Endpoint {
-            name: placeholder::for_endpoint(*ips.first()?),
-            vni: network.vni,
-            mac: MacAddr(key.mac()),
             ips,
-            aliases: Vec::new(),
             service: (entry.identity() != 0).then(name),
             router: entry.is_router(),
             unready: vip.is_some() && !self.with_slots.contains(key),
             network_id: Some(network.id()),
             swarm_vip: swarm_vip.and_then(|vip| self.addresses.get(vip)?.first().copied()),
-            assigned: None,
-            task_spec: None,
-            stack: Stack::Unknown,
+            ..Endpoint::new(&label, network.vni, MacAddr(key.mac()), first)
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::model::Network;
+    use overlay_core::model::{Network, Stack};
     use overlay_dataplane::tables::{LocalVtep, Tables};
 
     use super::*;

@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
 
-use ipnetwork::IpNetwork;
 use overlay_core::backoff::Backoff;
 use overlay_host::{HostEvent, Netlink, Uplink};
 
@@ -165,7 +164,7 @@ impl NextHops {
                 self.mark(|way| way.via.is_empty() || way.via.iter().any(|via| via.1 == *ifindex));
             }
             // A VTEP can only be affected if its address is in the route's destination.
-            HostEvent::Route(to) => self.mark_in(to.network()..=last(*to), |_| true),
+            HostEvent::Route(to) => self.mark_in(to.network()..=to.broadcast(), |_| true),
             HostEvent::Address { .. } | HostEvent::Overrun => self.mark_all(),
             HostEvent::Configured { .. } | HostEvent::Shaper => {}
         }
@@ -251,14 +250,6 @@ fn count_users(users: &mut BTreeMap<u32, usize>, before: &[u32], now: &[u32]) {
         users.entry(*ifindex).and_modify(|count| *count -= 1);
     }
     users.retain(|_, count| *count > 0);
-}
-
-/// The last address of a network.
-fn last(network: IpNetwork) -> IpAddr {
-    match network {
-        IpNetwork::V4(network) => network.broadcast().into(),
-        IpNetwork::V6(network) => network.broadcast().into(),
-    }
 }
 
 #[cfg(test)]
