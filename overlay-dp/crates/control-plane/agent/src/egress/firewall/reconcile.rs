@@ -120,10 +120,11 @@ impl Reconciler {
             if !has_ipv6 {
                 log(sysctls.restore(root, true))?;
             }
-            sysctls.plan(root, &with_routers(routers))?
+            sysctls.plan(root, &Vec::from_iter(routers.cloned()))?
         } else {
             let routers = routers.filter(|interface| due.routers.contains(&interface.ifname));
-            sysctl::plan_routers(root, &with_routers(routers.chain(&after.routers)).routers)?
+            let routers = Vec::from_iter(routers.chain(&after.routers).cloned());
+            sysctl::plan_routers(root, &routers)?
         };
         let needs = Needs::of(self.parts.wanted(), sysctls.transit(root)?);
         self.marks.made.table = true;
@@ -309,14 +310,15 @@ impl Snapshot {
             }),
             Err(error) => Some(format!("nftables table {name} can't be read ({error})")),
         });
-        match self.sysctls.plan(sysctl::ROOT.as_ref(), &self.rules) {
+        let routers = &self.rules.routers;
+        match self.sysctls.plan(sysctl::ROOT.as_ref(), routers) {
             Ok(plan) => all.extend(
                 plan.iter()
                     .map(|(path, value)| format!("{} is not {value}", path.display())),
             ),
             Err(error) => all.push(format!("{error:#}")),
         }
-        if !self.rules.routers.is_empty() {
+        if !routers.is_empty() {
             for program in iptables::programs() {
                 match iptables::find(&self.instance, program) {
                     Ok(iptables::Found { missing: None, .. }) => {}
@@ -326,14 +328,6 @@ impl Snapshot {
             }
         }
         all
-    }
-}
-
-/// Rules with only these routers.
-fn with_routers<'a>(routers: impl Iterator<Item = &'a EgressInterface>) -> Rules {
-    Rules {
-        routers: routers.cloned().collect(),
-        ..Rules::default()
     }
 }
 

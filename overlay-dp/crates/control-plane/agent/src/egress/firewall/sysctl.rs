@@ -18,7 +18,7 @@ use overlay_host::name_of;
 use overlay_netfilter::nftables::Family;
 use serde::{Deserialize, Serialize};
 
-use super::rules::{EgressInterface, Rules};
+use super::rules::EgressInterface;
 use crate::ifnames::{DOCKER_PREFIX, PORT_PREFIX, ROUTER_PREFIX};
 
 /// The directory of the host's settings.
@@ -117,7 +117,7 @@ impl Changes {
     ///
     /// # Errors
     /// Fails if a setting can't be read.
-    pub fn plan(&mut self, root: &Path, rules: &Rules) -> Result<Plan> {
+    pub fn plan(&mut self, root: &Path, routers: &[EgressInterface]) -> Result<Plan> {
         self.sysctls.retain_mut(Setting::follow_rename);
         self.before_ipv6.iter_mut().for_each(Link::refresh);
         let mut plan = Plan::new();
@@ -125,14 +125,14 @@ impl Changes {
             plan.extend(replacing(root, "ipv4", "forwarding", ("0", "1"))?);
         }
         plan.extend(plan_neighbours(&root.join("ipv4"))?);
-        if rules.routers.iter().any(EgressInterface::has_ipv6) {
+        if routers.iter().any(EgressInterface::has_ipv6) {
             plan.extend(self.plan_ipv6(root)?);
             plan.extend(plan_neighbours(&root.join("ipv6"))?);
         }
         for (path, after) in &plan {
             self.record(path, after)?;
         }
-        plan.extend(plan_routers(root, &rules.routers)?);
+        plan.extend(plan_routers(root, routers)?);
         Ok(plan)
     }
 

@@ -48,11 +48,7 @@ impl Host {
             ifname: "ovr-1".to_owned(),
             subnets: vec!["fd00::/64".parse().unwrap()],
         };
-        let rules = Rules {
-            routers: vec![interface],
-            ..Rules::default()
-        };
-        write(&self.changes.plan(self.root.path(), &rules).unwrap()).unwrap();
+        write(&self.changes.plan(self.root.path(), &[interface]).unwrap()).unwrap();
         let transit = self.changes.transit(self.root.path()).unwrap();
         assert_eq!(transit.is_ipv6_global, !transit.interfaces.is_empty());
         transit
