@@ -95,14 +95,20 @@ pub async fn interface_to(host: &Netlink, ip: IpAddr) -> Result<Option<Interface
 
 /// The host's addresses, other than link-local ones of IPv6.
 pub(super) fn addresses() -> io::Result<impl Iterator<Item = (Interface, IpNetwork)>> {
-    Ok(nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
-        let (address, mask) = (ip_of(entry.address?)?, ip_of(entry.netmask?)?);
-        if matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+    Ok(labelled_addresses()?.filter_map(|(label, address)| {
+        if matches!(address.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local()) {
             return None;
         }
         // An address may have a label, as in eth0:1.
-        let name = entry.interface_name.split(':').next()?;
-        named(name).zip(IpNetwork::with_netmask(address, mask).ok())
+        Some((named(label.split(':').next()?)?, address))
+    }))
+}
+
+/// All addresses in the thread's namespace, each with its label or its interface's name.
+pub fn labelled_addresses() -> nix::Result<impl Iterator<Item = (String, IpNetwork)>> {
+    Ok(nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
+        let address = IpNetwork::with_netmask(ip_of(entry.address?)?, ip_of(entry.netmask?)?);
+        Some((entry.interface_name, address.ok()?))
     }))
 }
 

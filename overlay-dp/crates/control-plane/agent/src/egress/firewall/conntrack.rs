@@ -7,7 +7,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use anyhow::{Context, Result};
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use overlay_api::Publish;
 use overlay_common::wire::PROTO_TCP;
 use overlay_core::model::SubnetAlias;
@@ -17,6 +16,7 @@ use overlay_netfilter::conntrack::{self, Filter, Flow};
 
 use super::parts::Parts;
 use super::rules::{Backend, EgressInterface, Rules, is_addressed, number_of};
+use crate::host_firewall::inspect::labelled_addresses;
 
 /// Each filter makes the kernel walk its whole table. Beyond this many, one walk for all is faster.
 const MAX_FILTERS: usize = 16;
@@ -93,15 +93,8 @@ fn moved_to(flow: &Flow, parts: &Parts, redispatch: &Redispatch) -> Result<Optio
 
 /// The addresses of all interfaces of this host.
 pub(super) fn own_addresses() -> Result<Vec<IpAddr>> {
-    let interfaces = getifaddrs().context("this host's addresses")?;
-    Ok(interfaces.filter_map(|it| address_of(&it)).collect())
-}
-
-/// The IP address in an entry of `getifaddrs`, if it has one.
-pub(super) fn address_of(interface: &InterfaceAddress) -> Option<IpAddr> {
-    let address = interface.address?;
-    let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
-    v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
+    let all = labelled_addresses().context("this host's addresses")?;
+    Ok(all.map(|(_, address)| address.ip()).collect())
 }
 
 /// Published ports, for lookups by port.

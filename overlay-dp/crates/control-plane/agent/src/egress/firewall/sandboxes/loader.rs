@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnetwork::IpNetwork;
-use nix::ifaddrs::getifaddrs;
 use overlay_api::NetnsSpec;
 use overlay_common::counters::DropReason;
 use overlay_common::policy::Direction;
@@ -21,12 +20,12 @@ use tokio::runtime::Handle;
 
 use super::Wanted;
 use super::bypass::{BypassFilters, has_net_admin};
-use crate::egress::firewall::conntrack::address_of;
 use crate::egress::firewall::reconcile::table_difference;
 use crate::egress::firewall::{aliases, tunnels};
 use crate::filters::audit::{self, BridgeFlows};
 use crate::filters::sandbox::Mesh;
 use crate::filters::verdicts;
+use crate::host_firewall::inspect::labelled_addresses;
 use crate::local::{ContainerPort, Sandbox};
 
 /// How far a request has been applied.
@@ -253,15 +252,9 @@ fn add_for_running(table: &mut Table, wanted: &Wanted) -> Result<()> {
 
 /// The interfaces of the thread's namespace with their IPv4 addresses, except for loopback addresses.
 fn ipv4_addresses() -> Result<Vec<(String, IpNetwork)>> {
-    let entries = getifaddrs()?.filter_map(|entry| {
-        let ip = address_of(&entry).filter(|ip| !ip.is_loopback())?;
-        let mask = entry.netmask?.as_sockaddr_in()?.ip();
-        Some((
-            entry.interface_name,
-            IpNetwork::with_netmask(ip, mask.into()).ok()?,
-        ))
-    });
-    Ok(entries.collect())
+    let mut all = Vec::from_iter(labelled_addresses()?);
+    all.retain(|(_, address)| address.is_ipv4() && !address.ip().is_loopback());
+    Ok(all)
 }
 
 #[cfg(test)]
