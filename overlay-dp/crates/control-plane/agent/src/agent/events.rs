@@ -143,9 +143,7 @@ impl Agent {
             parts.egress.sandboxes.add_sandbox(port.ifindex(), sandbox);
         }
         // The network may have been switched to encryption since the interface was made.
-        let network = self
-            .cluster
-            .state(|it| it.network(port.endpoint.vni).cloned());
+        let network = port.network(&self.cluster);
         if let Some(network) = network.filter(|it| it.switched.is_prepared())
             && parts.datapath.tables().read().mtu_of(&network) < port.local.mtu
         {

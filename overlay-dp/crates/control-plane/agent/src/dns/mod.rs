@@ -147,13 +147,9 @@ impl Dns {
         self.resolver.watch.set(*key, after.as_ref());
         match after {
             Some(after) => {
-                let vni = after.port.endpoint.vni;
-                let gateways = self
-                    .cluster
-                    .state(|state| Some(state.network(vni)?.gateways().collect()));
-                self.resolver
-                    .podman
-                    .set(&self.instance, after, gateways.unwrap_or_default());
+                let network = after.port.network(&self.cluster);
+                let gateways = network.iter().flat_map(|it| it.gateways()).collect();
+                self.resolver.podman.set(&self.instance, after, gateways);
             }
             None => self.resolver.podman.remove(*key),
         }

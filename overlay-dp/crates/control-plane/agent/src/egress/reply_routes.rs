@@ -72,9 +72,7 @@ impl ReplyRoutes {
 
     async fn try_add(&mut self, port: &Port) -> Result<()> {
         let inside = port.port.open_container(&self.host).await?;
-        let network = self
-            .cluster
-            .state(|state| state.network(port.port.endpoint.vni).cloned());
+        let network = port.port.network(&self.cluster);
         let network = network.context("that network no longer exists")?;
         let changes = (!network.is_routed_by_hosts())
             .then(|| RoutingChanges::open(&inside))

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use overlay_api::{LocalContainer, NetnsSpec, Publish};
+use overlay_cluster::Cluster;
 use overlay_core::model::{Endpoint, Network, Stack, SubnetAlias};
 use overlay_core::policy::Selector;
 use overlay_dataplane::tables::PortOptions;
@@ -165,6 +166,11 @@ impl ContainerPort {
     pub fn is_joining_bridge(&self) -> bool {
         let ips = self.bridge.as_ref().map(|bridge| &bridge.ips);
         matches!(ips, Some(BridgeIps::NoneOf(_)))
+    }
+
+    /// Its network, unless that no longer exists.
+    pub(crate) fn network(&self, cluster: &Cluster) -> Option<Network> {
+        cluster.state(|state| state.network(self.endpoint.vni).cloned())
     }
 
     /// The ifindex of the host end, which identifies the port while it exists.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use overlay_api::{NetnsSpec, Publish};
 use overlay_core::cluster_state::{Change, StateUpdate};
-use overlay_core::model::{Encryption, Endpoint, TaskSpec};
+use overlay_core::model::{Endpoint, TaskSpec};
 use overlay_dataplane::Datapath;
 
 use super::Ports;
@@ -137,11 +137,8 @@ impl Ports {
                 tracing::debug!(port = %port.local.port, pid, "the interface inside: {error:#}");
             }
             // A switch to encryption can't reach the interface while Docker moves it.
-            let network = self
-                .attacher
-                .cluster
-                .state(|it| it.network(port.endpoint.vni).map(|it| it.switched));
-            if network.is_some_and(Encryption::is_prepared)
+            let network = port.network(&self.attacher.cluster);
+            if network.is_some_and(|network| network.switched.is_prepared())
                 && let Err(error) = self.lower_mtu(&port, port.local.mtu).await
             {
                 tracing::debug!(port = %port.local.port, "its MTU: {error:#}");
@@ -261,10 +258,8 @@ impl Ports {
     /// Swarm only assigns IPv4 addresses. With `--ipv6`, each Docker adds one from a subnet of its own,
     /// which other hosts don't know, so a new container also gets the network's.
     async fn add_swarm_ipv6(&self, before: &ContainerPort, port: &ContainerPort) -> Result<()> {
-        let is_wanted = self.attacher.cluster.state(|state| {
-            let network = state.network(port.endpoint.vni);
-            network.is_some_and(|network| network.is_swarm() && network.ipv6.is_some())
-        });
+        let network = port.network(&self.attacher.cluster);
+        let is_wanted = network.is_some_and(|network| network.is_swarm() && network.ipv6.is_some());
         match is_wanted && port.netns != before.netns {
             true => self.attacher.restore(port).await,
             false => Ok(()),

@@ -315,7 +315,7 @@ fn routes_of(state: &ClusterState, port: &ContainerPort) -> Vec<IpNetwork> {
 /// Whether a router's interface is up, and has its addresses and routes. Unlike [`check_port`],
 /// this takes constant time.
 async fn is_routing(host: &Netlink, cluster: &Cluster, router: &ContainerPort) -> Result<bool> {
-    let network = cluster.state(|state| state.network(router.endpoint.vni).cloned());
+    let network = router.network(cluster);
     let (Some(network), Some(link)) = (network, host.link(&router.local.ifname).await?) else {
         return Ok(true);
     };

@@ -1,7 +1,6 @@
 //! The veth pair of a port: its parameters and offloads.
 
 use anyhow::{Context as _, Result};
-use overlay_core::cluster_state::ClusterState;
 use overlay_host::PortSpec;
 use overlay_host::offload::{self, Offload};
 use overlay_host::{Netns, queues};
@@ -24,8 +23,7 @@ impl Attacher {
     pub async fn restore(&self, port: &ContainerPort) -> Result<()> {
         let (endpoint, local) = (&port.endpoint, &port.local);
         let inside = port.open_container(&self.host).await?;
-        let network = |state: &ClusterState| state.network(endpoint.vni).cloned();
-        let network = self.cluster.state(network);
+        let network = port.network(&self.cluster);
         let network = network.context("that network no longer exists")?;
         let spec = PortSpec {
             host_ifname: &local.port,

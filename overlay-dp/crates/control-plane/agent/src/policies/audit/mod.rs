@@ -98,10 +98,7 @@ impl Audit {
     /// Applies a change to a container's port. Call this before the resolver receives the change.
     pub fn on_port(&mut self, Delta { key, after, .. }: &Delta<u32, Port>, domains: &Domains) {
         let audited = after.as_ref().filter(|it| !it.policies.audited.is_empty());
-        let network = |it: &Port| {
-            self.cluster
-                .state(|state| state.network(it.port.endpoint.vni).map(Network::id))
-        };
+        let network = |it: &Port| Some(it.port.network(&self.cluster)?.id());
         if let Some((port, network)) = audited.cloned().zip(audited.and_then(network)) {
             self.ports.insert(
                 *key,
