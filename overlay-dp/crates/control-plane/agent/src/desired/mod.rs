@@ -198,31 +198,18 @@ impl Desired {
                 Trigger::Leases(vni) => stale.swarm_vips.extend([vni]),
                 Trigger::Service(name) => {
                     stale.services.insert(name.clone());
-                    let before = self
-                        .services
-                        .get(name)
-                        .into_iter()
-                        .flat_map(|service| service.port_networks.iter().copied());
-                    let now = state
-                        .service(name)
-                        .into_iter()
-                        .flat_map(|service| service.port_networks());
-                    for vni in before.chain(now) {
+                    let (before, now) = (self.services.get(name), state.service(name));
+                    let earlier = before.into_iter().flat_map(|it| &it.port_networks);
+                    let current = now.into_iter().flat_map(|it| it.port_networks());
+                    for vni in earlier.copied().chain(current) {
                         stale.routers.insert(vni);
                         let tasks = local.find(&Lookup::tasks(vni, name));
                         stale.ports.extend(tasks.flat_map(siblings));
                     }
-                    let has_vip = state
-                        .service(name)
-                        .into_iter()
-                        .flat_map(|it| it.task_vips());
+                    let has_vip = now.into_iter().flat_map(|it| it.task_vips());
                     stale.swarm_vips.extend(has_vip.map(|(vni, _)| vni));
-                    let before = self.services.get(name).into_iter();
-                    stale.swarm_vips.extend(
-                        before
-                            .flat_map(|it| &it.swarm)
-                            .flat_map(|it| it.vips.keys()),
-                    );
+                    let copy = before.into_iter().flat_map(|it| &it.swarm);
+                    stale.swarm_vips.extend(copy.flat_map(|it| it.vips.keys()));
                 }
                 Trigger::Policy(name) => {
                     let has_it = |all: &NetPolicies| all.policies.iter().any(|it| it.name == *name);
