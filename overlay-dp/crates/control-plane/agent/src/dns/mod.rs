@@ -233,7 +233,7 @@ impl Dns {
                 .boxed(),
             Err(error) => ready(Err(error.into())).boxed(),
         };
-        if resolver.watch.needs_queries(ifindex) {
+        if resolver.watch.needs_queries(&[ifindex]) {
             return served;
         }
         // `intercept` tries again when the container runs, and logs a failure.

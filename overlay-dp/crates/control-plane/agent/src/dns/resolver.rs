@@ -197,11 +197,7 @@ impl Resolver {
     /// Whether Docker's resolver has all names of a container, and no policy depends on who answers it.
     pub fn can_docker_stand_in(&self, client: &Client) -> bool {
         let scope = client.scope.read();
-        self.is_only_in_swarm(&scope)
-            && !scope
-                .ports
-                .iter()
-                .any(|port| self.watch.needs_queries(*port))
+        self.is_only_in_swarm(&scope) && !self.watch.needs_queries(&scope.ports)
     }
 
     /// Counters of what was done with queries.

@@ -223,12 +223,11 @@ impl Watch {
         }
     }
 
-    /// Whether a port's policies depend on its queries.
-    pub fn needs_queries(&self, ifindex: u32) -> bool {
-        self.ports
-            .read()
-            .get(&ifindex)
-            .is_some_and(|port| port.rules.refuses_others || !port.rules.patterns.is_empty())
+    /// Whether the policies of one of these ports depend on its queries.
+    pub fn needs_queries(&self, ports: &[u32]) -> bool {
+        self.any(ports, |port| {
+            port.rules.refuses_others || !port.rules.patterns.is_empty()
+        })
     }
 
     /// Reads the lookups of a port's container.
