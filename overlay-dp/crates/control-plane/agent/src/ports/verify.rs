@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
 use ipnetwork::IpNetwork;
 use overlay_api::findings::Code;
 use overlay_cluster::Cluster;
@@ -154,7 +154,7 @@ impl Inspector {
                     is_transient,
                     Code::ContainerInterface,
                     &port.endpoint.name,
-                    problem,
+                    problem.to_string(),
                 );
                 broken.push(port);
             } else if self.uplink_uses_xdp
@@ -238,60 +238,47 @@ pub async fn check_port(
     host: &Netlink,
     port: &ContainerPort,
     link: Option<&LinkInfo>,
-) -> Result<(), String> {
+) -> Result<()> {
     let local = &port.local;
     match link.filter(|link| link.name == local.port) {
-        Some(link) if link.up => {}
-        Some(_) => return Err(format!("its port {} is down", local.port)),
-        None => return Err(format!("its port {} is gone", local.port)),
+        Some(link) => ensure!(link.up, "its port {} is down", local.port),
+        None => bail!("its port {} is gone", local.port),
     }
-    let inside = open_netns(&port.netns).map_err(|e| e.to_string())?;
-    let link = host.container_link(&inside, &local.ifname).await;
+    let inside = open_netns(&port.netns)?;
     let its = format!("{} in {}", local.ifname, local.netns);
-    let Some(link) = link.map_err(|e| e.to_string())? else {
-        return Err(format!("{its} is gone"));
+    let Some(link) = host.container_link(&inside, &local.ifname).await? else {
+        bail!("{its} is gone");
     };
-    if link.peer_index != Some(local.port_ifindex) {
-        return Err(format!("{its} is a different interface"));
-    }
-    if link.mac != Some(port.endpoint.mac) {
-        return Err(format!("{its} has another MAC than {}", port.endpoint.mac));
-    }
-    if !link.up {
-        return Err(format!("{its} is down"));
-    }
-    if link.mtu != local.mtu {
-        return Err(format!(
-            "{its} has an MTU of {}, not {}",
-            link.mtu, local.mtu
-        ));
-    }
-    let found = host.container_addresses(&inside, &local.ifname).await;
-    let found = found.map_err(|e| e.to_string())?;
+    let (mac, mtu) = (port.endpoint.mac, local.mtu);
+    let is_peer = link.peer_index == Some(local.port_ifindex);
+    ensure!(is_peer, "{its} is a different interface");
+    ensure!(link.mac == Some(mac), "{its} has another MAC than {mac}");
+    ensure!(link.up, "{its} is down");
+    ensure!(
+        link.mtu == mtu,
+        "{its} has an MTU of {}, not {mtu}",
+        link.mtu
+    );
+    let found = host.container_addresses(&inside, &local.ifname).await?;
     let has = |ip: &IpAddr| found.addrs.iter().any(|(has, _)| has == ip);
     let missing = port.interface_ips().find(|ip| !has(ip));
-    missing.map_or(Ok(()), |ip| Err(format!("{its} lacks {ip}")))
+    missing.map_or(Ok(()), |ip| bail!("{its} lacks {ip}"))
 }
 
 /// Checks that a container has its routes. This is no part of [`check_port`], because a runtime's
 /// other plugins may move them.
-async fn check_routes(
-    host: &Netlink,
-    cluster: &Cluster,
-    port: &ContainerPort,
-) -> Result<(), String> {
+async fn check_routes(host: &Netlink, cluster: &Cluster, port: &ContainerPort) -> Result<()> {
     // The firewall's check looks up the host's routes, of which there may be millions.
     if port.endpoint.router {
         return Ok(());
     }
-    let inside = open_netns(&port.netns).map_err(|e| e.to_string())?;
-    let routes = host.container_routes(&inside).await;
-    let routes = routes.map_err(|e| e.to_string())?;
+    let inside = open_netns(&port.netns)?;
+    let routes = host.container_routes(&inside).await?;
     let wanted = cluster.state(|state| routes_of(state, port));
     let netns = &port.local.netns;
     match wanted.iter().find(|route| !routes.contains(route)) {
-        Some(route) if route.prefix() == 0 => Err(format!("{netns} has no default route")),
-        Some(route) => Err(format!("{netns} has no route to {route}")),
+        Some(route) if route.prefix() == 0 => bail!("{netns} has no default route"),
+        Some(route) => bail!("{netns} has no route to {route}"),
         None => Ok(()),
     }
 }

@@ -74,7 +74,7 @@ impl AgentHandle {
         for port in &ports {
             let link = host.link_by_index(port.ifindex()).await?;
             let checked = check_port(&host, port, link.as_ref()).await;
-            problems.extend(checked.err());
+            problems.extend(checked.err().map(|problem| problem.to_string()));
             links.extend(link.map(|link| (link.index, link)));
         }
         let hooks = hooks.current(&links).into_iter();
