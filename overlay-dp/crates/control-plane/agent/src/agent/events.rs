@@ -15,22 +15,18 @@ impl Agent {
         let parts = &mut self.parts;
         parts.remote.on_cluster(&event);
         parts.ports.on_cluster(&event, &mut parts.datapath).await;
-        if let Event::NetworkRemoved(network) = &event {
-            parts.statics().remove_network(network.vni);
-        }
         match &event {
             Event::NetworkAdded(network) => {
                 tracing::info!(network = %network.name, vni = %network.vni, subnet = %network.subnet, "network added");
                 parts.datapath.add_network(network.clone());
+                parts.ports.fit_mtu(network, &parts.datapath).await;
             }
             Event::NetworkRemoved(network) => {
+                parts.statics().remove_network(network.vni);
                 tracing::info!(network = %network.name, "network removed");
                 parts.datapath.remove_network(network.vni);
             }
             _ => {}
-        }
-        if let Event::NetworkAdded(network) = &event {
-            parts.ports.fit_mtu(network, &parts.datapath).await;
         }
         parts.underlay.on_cluster(&event, &mut parts.datapath).await;
         parts.dns.on_cluster(&event);
