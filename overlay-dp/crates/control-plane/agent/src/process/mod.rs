@@ -10,24 +10,17 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub use lock::{Lock, lock, lock_instance};
 
 /// The agent ended because its host is no longer a member of the cluster.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this host was removed from the cluster, and its containers were detached: to come back, join \
+     again with a token"
+)]
 pub struct Expelled;
 
 impl Expelled {
     /// The program's exit status in that case. It tells a service manager not to restart the agent.
     pub const EXIT_STATUS: u8 = 3;
 }
-
-impl std::fmt::Display for Expelled {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(
-            "this host was removed from the cluster, and its containers were detached: to come \
-             back, join again with a token",
-        )
-    }
-}
-
-impl std::error::Error for Expelled {}
 
 /// The signals that stop the agent.
 pub struct Signals {

@@ -56,7 +56,12 @@ fn errno(error: &overlay_host::Error) -> Option<Errno> {
 }
 
 /// The error for a data port that a socket of another program, or of the kernel, is bound to.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "port {0}/udp is in use: stop the program that uses it (see 'ss -ulpn'), or create the \
+     cluster with --data-port {other} on all hosts",
+    other = alternative(self.0)
+)]
 pub struct DataPortTaken(u16);
 
 impl DataPortTaken {
@@ -70,20 +75,6 @@ impl DataPortTaken {
         )
     }
 }
-
-impl std::fmt::Display for DataPortTaken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "port {}/udp is in use: stop the program that uses it (see 'ss -ulpn'), or create the \
-             cluster with --data-port {} on all hosts",
-            self.0,
-            alternative(self.0)
-        )
-    }
-}
-
-impl std::error::Error for DataPortTaken {}
 
 /// An error that names what uses the port, and what to do. It suggests another port only for a new
 /// cluster, since an existing one keeps its port.
