@@ -36,9 +36,11 @@ fn the_agent_and_docker_stand_in_for_each_other() {
         );
 
         let outside = NameServer::ADDRESS.to_string();
-        for forwarded in [1, 0] {
-            ensure!(look_up(bed, &client, OUTSIDE)? == (outside.clone(), forwarded));
-        }
+        ensure!(look_up(bed, &client, OUTSIDE)? == (outside.clone(), 1));
+        wait_slowly("the response is repeated", || {
+            Ok(look_up(bed, &client, OUTSIDE)? == (outside.clone(), 0))
+        })?;
+        an_alias_on_another_drivers_network_takes_an_outside_name(bed)?;
         docker_soon_answers_for_a_frozen_agent(bed, &client)?;
 
         // The earlier response must not get around a policy.
@@ -70,6 +72,20 @@ fn look_up(bed: &Bed, client: &Ns, name: &str) -> Result<(String, u64)> {
     let before = forwarded()?;
     let shown = client.run(&format!("dig @127.0.0.11 +short +nocookie +tries=1 {name}"))?;
     Ok((shown.trim().to_owned(), forwarded()? - before))
+}
+
+fn an_alias_on_another_drivers_network_takes_an_outside_name(bed: &Bed) -> Result<()> {
+    let docker = bed.docker(1);
+    docker.docker("network create -d overlay --attachable other")?;
+    bed.service("mixed", "--network net --network other", &[], SERVER)?;
+    let (client, outside) = (bed.enter(1, "mixed")?, NameServer::ADDRESS.to_string());
+    wait_slowly("the outside name resolves", || {
+        Ok(look_up(bed, &client, OUTSIDE)?.0 == outside)
+    })?;
+    docker.run("www", &format!("--network other --network-alias {OUTSIDE}"))?;
+    let address = look_up(bed, &client, OUTSIDE)?.0;
+    ensure!(address.starts_with("10."), "the alias is '{address}'");
+    Ok(())
 }
 
 /// The first query that the agent leaves unread is the only one, long before its heartbeat expires.

@@ -53,7 +53,7 @@ pub use answer::{Outcome, answer, answer_link, confirms_absence, is_private_doma
 pub use confirmed::{Confirmed, ConfirmedAnswers};
 pub use forward::{ForwardOptions, ForwardResult, Forwarder};
 pub use names::Names;
-pub use outside::OutsideAnswers;
+pub use outside::{Moment, OutsideAnswers};
 pub use question::{Question, Transport};
 pub use quota::{Pool, Quota, Slot};
 pub use resolv::{name_servers, search_domains};

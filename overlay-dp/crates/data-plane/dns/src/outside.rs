@@ -20,14 +20,23 @@ const CAPACITY: usize = 256;
 /// The length of a message's id, in bytes.
 const ID_LEN: usize = 2;
 
-/// One client's responses, with the times of their queries. The key is the whole query except for its id, so
+/// When a query is made.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// The time.
+    pub time: Instant,
+    /// The [version of the names](crate::Names::serial). After a change, a container may have an outside name.
+    pub serial: u32,
+}
+
+/// One client's responses, with the moments of their queries. The key is the whole query except for its id, so
 /// a response has the right flags, options and size.
 #[derive(Debug, Default)]
-pub struct OutsideAnswers(HashMap<Vec<u8>, (Vec<u8>, Instant)>);
+pub struct OutsideAnswers(HashMap<Vec<u8>, (Vec<u8>, Moment)>);
 
 impl OutsideAnswers {
     /// Keeps the response to a UDP query that was sent at `sent`. It is only parsed when the query is repeated.
-    pub fn record(&mut self, query: &[u8], response: &[u8], sent: Instant) {
+    pub fn record(&mut self, query: &[u8], response: &[u8], sent: Moment) {
         let is_small = query.len() + response.len() <= LIMIT.into();
         if let Some(key) = query.get(ID_LEN..).filter(|_| is_small) {
             if self.0.len() >= CAPACITY {
@@ -38,12 +47,16 @@ impl OutsideAnswers {
     }
 
     /// Repeats the response to an earlier query, with what is left of its TTLs. `seed` is random, and orders the addresses.
-    pub fn respond(&self, query: &[u8], now: Instant, seed: u64) -> Option<Vec<u8>> {
+    pub fn respond(&self, query: &[u8], now: Moment, seed: u64) -> Option<Vec<u8>> {
         let (id, key) = query.split_first_chunk::<ID_LEN>()?;
-        let (original, sent) = self.0.get(key).filter(|(_, sent)| now - *sent < MAX_AGE)?;
+        let (original, sent) = self.0.get(key)?;
+        let age = now.time - sent.time;
+        if age >= MAX_AGE || now.serial != sent.serial {
+            return None;
+        }
         let mut message = Message::from_vec(original).ok().filter(is_from_outside)?;
         // Rounded up, so that no client keeps a record for longer than its owner has allowed.
-        let age = (now - *sent).as_secs() as u32 + 1;
+        let age = age.as_secs() as u32 + 1;
         let sections = [
             &mut message.answers,
             &mut message.authorities,
@@ -121,9 +134,12 @@ mod tests {
     }
 
     fn repeated(response: &Message, millis: u64, seed: u64) -> Option<Message> {
-        let (mut answers, sent) = (OutsideAnswers::default(), Instant::now());
-        answers.record(b"\0\x01query", &response.to_vec().unwrap(), sent);
-        let now = sent + Duration::from_millis(millis);
+        let (mut answers, time) = (OutsideAnswers::default(), Instant::now());
+        let mut now = Moment { time, serial: 1 };
+        answers.record(b"\0\x01query", &response.to_vec().unwrap(), now);
+        now.time += Duration::from_millis(millis);
+        let changed = Moment { serial: 2, ..now };
+        assert_eq!(answers.respond(b"\0\x01query", changed, seed), None);
         assert_eq!(answers.respond(b"\0\x01other", now, seed), None);
         let message = Message::from_vec(&answers.respond(b"\0\x07query", now, seed)?).unwrap();
         assert_eq!(message.metadata.id, 7);

@@ -28,7 +28,7 @@ use swarm::{Outcome, Setup, Swarm, has_ipvs};
 
 const WORKER: usize = 4;
 /// Docker's resolver answers for a hanging agent within this time.
-const TAKEOVER: Duration = Duration::from_secs(3);
+const TAKEOVER: Duration = Duration::from_secs(1);
 const SETUP: Setup = Setup {
     client_host: 5,
     timeout: Duration::from_secs(2),

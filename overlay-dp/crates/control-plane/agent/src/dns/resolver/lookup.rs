@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::count;
 use overlay_dns::path::{Action, Docker, Facts, Own, Service, Verdict, decide};
 use overlay_dns::{
-    Outcome, Question, ServiceName, Slot, Transport, aardvark, answer, confirms_absence,
+    Moment, Outcome, Question, ServiceName, Slot, Transport, aardvark, answer, confirms_absence,
 };
 
 use super::{Query, Resolver, Upstream};
@@ -74,7 +74,7 @@ impl Lookup {
         if self.waits() {
             count(&self.resolver.counters.forwarded);
         }
-        let sent = Instant::now();
+        let sent = self.moment();
         let response = loop {
             let response = match (decide(&self.facts), &self.question) {
                 (Action::AskDocker | Action::AwaitDocker, _) => {
@@ -98,11 +98,8 @@ impl Lookup {
             self.facts.service = Service::Unproven;
         };
         if let Some(response) = response.as_ref().filter(|_| self.may_be_cached()) {
-            self.query
-                .client
-                .cached
-                .lock()
-                .record(&self.query.message, response, sent);
+            let mut cached = self.query.client.cached.lock();
+            cached.record(&self.query.message, response, sent);
         }
         let is_absent = confirms_absence(response.as_deref(), self.facts.own == Own::Private);
         let own = self.own.filter(|_| is_absent);
@@ -252,15 +249,21 @@ impl Lookup {
             self.facts.docker = Docker::Lacks;
         }
         if self.may_be_cached() {
-            self.response = client
-                .cached
-                .lock()
-                .respond(&self.query.message, now, rand::random());
+            let (query, now) = (&self.query.message, self.moment());
+            self.response = client.cached.lock().respond(query, now, rand::random());
             self.facts.is_cached = self.response.is_some();
         }
     }
 
-    /// Whether this is a Docker container's UDP query for a name that neither a service nor a policy has.
+    fn moment(&self) -> Moment {
+        Moment {
+            time: Instant::now(),
+            serial: self.resolver.names.read().serial(),
+        }
+    }
+
+    /// Whether this is a Docker container's UDP query for a name that neither a service nor a policy has. On another
+    /// driver's network, a container could get that name unnoticed.
     fn may_be_cached(&self) -> bool {
         let Facts {
             is_docker,
@@ -272,6 +275,7 @@ impl Lookup {
             && service == Service::None
             && verdict == Verdict::Unrestricted
             && self.query.transport != Transport::Tcp
+            && (self.resolver.watch).has_only_ours(&self.query.client.scope.read().ports)
     }
 
     fn is_only_in_swarm(&self) -> bool {
