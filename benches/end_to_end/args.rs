@@ -21,8 +21,8 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', value_name = "WORDS")]
     only: Vec<String>,
     /// What the cables do with super-packets [default: gso and mtu; with --long also mtu+gro and tun]
-    #[arg(long = "wire", value_delimiter = ',')]
-    wires: Vec<Wire>,
+    #[arg(long = "wire", value_name = "WIRES", value_delimiter = ',')]
+    pub named_wires: Vec<Wire>,
     /// Who takes part [default: bare, kernel, xdp, redirect, xdp-uplink, redirect-uplink, auto, encrypted, policies, vip, aliased, vip-older]
     #[arg(long = "peer", value_delimiter = ',')]
     peers: Vec<Peer>,
@@ -86,8 +86,8 @@ impl Args {
 
     /// The kinds of wires to measure on.
     pub fn wires(&self) -> &[Wire] {
-        if !self.wires.is_empty() {
-            &self.wires
+        if !self.named_wires.is_empty() {
+            &self.named_wires
         } else if self.cargo.long {
             &Wire::ALL
         } else {

@@ -63,6 +63,7 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
         (Metric::Bystander(..), _) => vec![(Swarm, Mesh, 0.85)],
         (Metric::LookupRate(Name::FirstOutside), _) => vec![(Swarm, Mesh, 0.60)],
         (Metric::LookupLatency(Name::FirstOutside), _) => vec![(Swarm, Mesh, 1.60)],
+        (Metric::LookupRate(Name::First), _) => vec![(Swarm, Mesh, 1.10)],
         (Metric::LookupRate(_), _) => vec![(Swarm, Mesh, 1.50)],
         (Metric::LookupLatency(_), _) => vec![(Swarm, Mesh, 1.00)],
         (Metric::ByName, _) => vec![(Swarm, Mesh, 1.20)],

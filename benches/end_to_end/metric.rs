@@ -37,7 +37,7 @@ impl Case {
         Case::Stream,
     ];
 
-    /// The case of [`Case::on_one_wire`] that depends most on the wire, and so is measured on the others too.
+    /// The case of [`Case::on_one_wire`] that depends most on the wire, and so is measured on all that `--wire` names.
     pub const FORWARDED_GSO: Case = Case::Published(Task::Remote, Requests::Large);
 
     /// Cases that take long, and are only measured on the first wire.

@@ -59,9 +59,10 @@ pub fn all(beds: &[Bed], args: &Args) -> Result<Vec<Line>> {
     for &wire in args.wires() {
         measure_all(&Case::ON_ANY_WIRE, Some(wire), beds, args, &mut lines)?;
     }
-    if let Some((&first, others)) = args.wires().split_first() {
+    if let Some(&first) = args.wires().first() {
         measure_all(&Case::on_one_wire(), Some(first), beds, args, &mut lines)?;
-        for &wire in others.iter().filter(|wire| **wire != Wire::Tun) {
+        let others = args.named_wires.iter().skip(1);
+        for &wire in others.filter(|wire| **wire != Wire::Tun) {
             measure_all(&[Case::FORWARDED_GSO], Some(wire), beds, args, &mut lines)?;
         }
     }
