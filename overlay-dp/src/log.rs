@@ -20,7 +20,7 @@ const LIBRARIES: [(&str, LevelFilter); 6] = [
 /// The crates that the agent consists of.
 const PARTS: [&str; 5] = [
     "overlay_agent",
-    "overlay_bpf",
+    "overlay_dataplane",
     "overlay_docker",
     "overlay_kubernetes",
     "overlay_server",
@@ -96,12 +96,12 @@ mod tests {
             ("info,overlay_core=debug,", "info,overlay_core=debug"),
             (
                 "warn,overlay_dp=debug",
-                "overlay_agent=debug,overlay_bpf=debug,overlay_docker=debug,overlay_kubernetes=debug,\
+                "overlay_agent=debug,overlay_dataplane=debug,overlay_docker=debug,overlay_kubernetes=debug,\
                  overlay_server=debug,warn,overlay_dp=debug",
             ),
             (
                 "overlay_dp::dns=off",
-                "overlay_agent::dns=off,overlay_dataplane::bpf::dns=off,overlay_docker::dns=off,\
+                "overlay_agent::dns=off,overlay_dataplane::dns=off,overlay_docker::dns=off,\
                  overlay_kubernetes::dns=off,overlay_server::dns=off,overlay_dp::dns=off",
             ),
         ] {

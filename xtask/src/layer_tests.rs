@@ -37,7 +37,7 @@ fn parts_import_only_from_lower_layers() {
         (
             "The agent",
             "control-plane/agent",
-            "disk | exchange | ifnames | nft | options | path_report | peer | process | report | steps | udp_ports",
+            "disk | exchange | ifnames | nft | options | path_report | peer | process | report | steps | timer | udp_ports",
         ),
         ("The cluster", "control-plane/cluster", "identity"),
         ("Docker's driver", "runtimes/docker", "replacement | wire"),
