@@ -1,8 +1,10 @@
 //! The idle vxlan device on the tunnel port.
 
 use std::net::UdpSocket;
+use std::time::Duration;
 
 use overlay_host::{Error, Netlink, outer_gro};
+use overlay_lab::wait_until;
 
 use crate::support::{NsExt, OWNER, namespace};
 
@@ -43,6 +45,11 @@ fn a_port_that_is_taken() {
         assert_eq!(error.errno(), Some(libc::EADDRINUSE), "{error}");
         assert!(!h.has_link("ovl-gro-4789"));
         drop(taken);
+        // A process that another test is starting has a copy of the socket until its `exec`.
+        wait_until("the socket is closed", Duration::from_secs(10), || {
+            h.run("ss -Huan").is_ok_and(|sockets| sockets.is_empty())
+        })
+        .unwrap();
         host.create_outer_gro(PORT, OWNER).await.unwrap();
         let error = UdpSocket::bind(("127.0.0.1", PORT)).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EADDRINUSE));
