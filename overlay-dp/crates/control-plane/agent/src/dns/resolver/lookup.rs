@@ -27,6 +27,8 @@ pub struct Lookup {
     /// The response of Docker's resolver, or the one that stands in for it.
     response: Option<Vec<u8>>,
     slot: Option<Slot>,
+    /// When the facts were read, if the response [may be cached](Lookup::may_be_cached).
+    cacheable: Option<Moment>,
 }
 
 impl Lookup {
@@ -74,7 +76,6 @@ impl Lookup {
         if self.waits() {
             count(&self.resolver.counters.forwarded);
         }
-        let sent = self.moment();
         let response = loop {
             let response = match (decide(&self.facts), &self.question) {
                 (Action::AskDocker | Action::AwaitDocker, _) => {
@@ -97,7 +98,9 @@ impl Lookup {
             }
             self.facts.service = Service::Unproven;
         };
-        if let Some(response) = response.as_ref().filter(|_| self.may_be_cached()) {
+        if let Some((response, sent)) = response.as_ref().zip(self.cacheable)
+            && self.facts.service == Service::None
+        {
             let mut cached = self.query.client.cached.lock();
             cached.record(&self.query.message, response, sent);
         }
@@ -138,6 +141,7 @@ impl Lookup {
             own: None,
             response: None,
             slot: None,
+            cacheable: None,
         }
     }
 
@@ -223,18 +227,21 @@ impl Lookup {
 
     fn read_docker_facts(&mut self) {
         let (client, now) = (&self.query.client, Instant::now());
-        let can_prove = !self.facts.is_learning && self.is_only_in_swarm();
-        let proven = self.with_service(|service| {
-            let prove = || client.confirmed.lock().prove(service, now, rand::random());
-            service.exists().then(|| can_prove.then(prove).flatten())
-        });
-        match proven {
-            Some(Some(response)) => {
-                (self.facts.service, self.response) = (Service::Confirmed, Some(response));
+        if self
+            .with_service(|service| service.exists().then_some(()))
+            .is_some()
+        {
+            self.facts.service = Service::Unproven;
+            let prove = |service: &ServiceName<'_>| {
+                client.confirmed.lock().prove(service, now, rand::random())
+            };
+            if !self.facts.is_learning
+                && self.is_only_in_swarm()
+                && let proven @ Some(_) = self.with_service(prove)
+            {
+                (self.facts.service, self.response) = (Service::Confirmed, proven);
                 return;
             }
-            Some(None) => self.facts.service = Service::Unproven,
-            None => {}
         }
         let name = self
             .question
@@ -249,31 +256,19 @@ impl Lookup {
             self.facts.docker = Docker::Lacks;
         }
         if self.may_be_cached() {
-            let (query, now) = (&self.query.message, self.moment());
+            let (query, time) = (&self.query.message, now);
+            let serial = self.resolver.names.read().serial();
+            let now = *self.cacheable.insert(Moment { time, serial });
             self.response = client.cached.lock().respond(query, now, rand::random());
             self.facts.is_cached = self.response.is_some();
-        }
-    }
-
-    fn moment(&self) -> Moment {
-        Moment {
-            time: Instant::now(),
-            serial: self.resolver.names.read().serial(),
         }
     }
 
     /// Whether this is a Docker container's UDP query for a name that neither a service nor a policy has. On another
     /// driver's network, a container could get that name unnoticed.
     fn may_be_cached(&self) -> bool {
-        let Facts {
-            is_docker,
-            service,
-            verdict,
-            ..
-        } = self.facts;
-        is_docker
-            && service == Service::None
-            && verdict == Verdict::Unrestricted
+        self.facts.service == Service::None
+            && self.facts.verdict == Verdict::Unrestricted
             && self.query.transport != Transport::Tcp
             && (self.resolver.watch).has_only_ours(&self.query.client.scope.read().ports)
     }
