@@ -1,7 +1,7 @@
 //! `completion` and `man`, generated from the definition of the command line.
 
 #[cfg(test)]
-mod attach_page;
+mod attach_page_tests;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -6,7 +6,7 @@
 
 mod families;
 #[cfg(test)]
-mod page;
+mod page_tests;
 mod process;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

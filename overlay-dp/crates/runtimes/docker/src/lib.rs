@@ -14,7 +14,7 @@ pub mod fuzzing;
 pub mod installation;
 mod ipam;
 #[cfg(test)]
-mod labels_page;
+mod labels_page_tests;
 mod lifecycle;
 mod model;
 mod networks;
