@@ -1,9 +1,6 @@
 //! The maps of [redispatch](overlay_common::redispatch).
 //!
-//! Only the former neighbours are pinned, because connections depend on them. A handshake that is lost
-//! with its programs stays with its task.
-//!
-//! The functions named `ovl_hs_*` are global: see [`global_function`](crate::verifier::global_function).
+//! None of them is pinned. A handshake that is lost with its programs stays with its first task.
 
 use core::hint::assert_unchecked;
 use core::mem::offset_of;
@@ -14,14 +11,15 @@ use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::LruHashMap;
 use overlay_common::conntrack::{Conntrack, Key, Scratch};
-use overlay_common::layout::{NeighbourEntry, NeighbourKey};
-use overlay_common::redispatch::tasks::{self, Search};
-use overlay_common::redispatch::{self, Answer, Event, Handshake, Handshakes, RefusalKey, Syn};
+use overlay_common::redispatch::tasks::{self, Avoid, Search};
+use overlay_common::redispatch::{
+    self, Answer, Event, Handshake, Handshakes, RefusalKey, Syn, UNDECIDED,
+};
 use overlay_common::{service, sizes};
 
 use crate::atomic::{add, compare_exchange, fetch_add};
 use crate::maps::Maps;
-use crate::verifier::lent;
+use crate::verifier::global_methods;
 
 /// See [`names::REDISPATCH`](overlay_common::layout::names::REDISPATCH).
 // SAFETY: nothing else has this name.
@@ -40,9 +38,9 @@ static OVL_OUTCOMES: LruHashMap<u32, [i64; Event::COUNT]> =
     LruHashMap::with_max_entries(1 << 14, 0);
 #[map]
 static OVL_REFUSALS: LruHashMap<RefusalKey, u32> = LruHashMap::with_max_entries(1 << 12, 0);
-/// See [`Tables::former_neighbour`](overlay_common::verdict::Tables::former_neighbour).
+/// The keys for which [`Handshakes::is_serving`] holds. The value has no meaning.
 #[map]
-pub static OVL_FORMER: LruHashMap<NeighbourKey, NeighbourEntry> = LruHashMap::pinned(1 << 14, 0);
+static OVL_SERVING: LruHashMap<u64, u8> = LruHashMap::with_max_entries(1 << 14, 0);
 
 /// The handshake with this key.
 #[inline(always)]
@@ -81,11 +79,6 @@ impl Handshakes for Maps {
     }
 
     #[inline(always)]
-    fn update_handshake(&self, scratch: &mut Scratch, holder: u64) -> bool {
-        ovl_hs_update(scratch, holder)
-    }
-
-    #[inline(always)]
     fn remove_handshake(&self, scratch: &Scratch) {
         let _ = OVL_HANDSHAKES.remove(&scratch.key);
     }
@@ -117,101 +110,58 @@ impl Handshakes for Maps {
     }
 
     #[inline(always)]
-    fn keep_neighbour(&self, scratch: &Scratch) {
-        let key = NeighbourKey::new(scratch.flow.vni, scratch.flow.dst);
-        let entry = NeighbourEntry {
-            mac: *scratch.dst_mac(),
-            _zero: [0; 2],
-        };
-        let _ = OVL_FORMER.insert(&key, &entry, 0);
+    fn is_serving(&self, key: u64) -> bool {
+        OVL_SERVING.get_ptr(key).is_some()
     }
 
     #[inline(always)]
-    fn try_next(&self, scratch: &mut Scratch, step: u32) -> Search {
-        ovl_hs_try_next(scratch, step)
-    }
-
-    #[inline(always)]
-    fn repeat(&self, scratch: &mut Scratch) -> Syn {
-        ovl_hs_repeat(scratch)
-    }
-
-    #[inline(always)]
-    fn begin(&self, scratch: &mut Scratch, service: u32, mark: u32) {
-        ovl_hs_begin(scratch, service, mark);
-    }
-
-    #[inline(always)]
-    fn settle(&self, scratch: &mut Scratch) -> Answer {
-        ovl_hs_settle(scratch)
-    }
-
-    #[inline(always)]
-    fn pick(&self, scratch: &mut Scratch, has_entry: bool) -> bool {
-        ovl_hs_pick(scratch, has_entry)
-    }
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_try_next(scratch: *mut Scratch, step: u32) -> Search {
-    lent(scratch).map_or(Search::Ended, |scratch| {
-        tasks::try_next(&Maps, scratch, step)
-    })
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_repeat(scratch: *mut Scratch) -> Syn {
-    lent(scratch).map_or(Syn::Unknown, |scratch| redispatch::repeat(&Maps, scratch))
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_begin(scratch: *mut Scratch, service: u32, mark: u32) -> bool {
-    let begin = |scratch| redispatch::begin(&Maps, scratch, service, mark);
-    lent(scratch).map(begin).is_some()
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_settle(scratch: *mut Scratch) -> Answer {
-    lent(scratch).map_or(Answer::Deliver, |scratch| {
-        redispatch::settle(&Maps, scratch)
-    })
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_pick(scratch: *mut Scratch, has_entry: bool) -> bool {
-    lent(scratch).is_some_and(|scratch| service::pick(&Maps, scratch, has_entry))
-}
-
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_hs_update(scratch: *mut Scratch, holder: u64) -> bool {
-    let Some(Scratch { key, handshake, .. }) = lent(scratch) else {
-        return false;
-    };
-    let Some(stored) = get(key) else {
-        return false;
-    };
-    // SAFETY: an aligned element, whose memory outlives the program's run.
-    unsafe {
-        if compare_exchange(&raw mut (*stored).holder, holder, handshake.holder) != holder {
-            return false;
+    fn set_serving(&self, key: u64, is_serving: bool) {
+        match (self.is_serving(key), is_serving) {
+            (false, true) => drop(OVL_SERVING.insert(key, 0, 0)),
+            (true, false) => drop(OVL_SERVING.remove(key)),
+            _ => {}
         }
-        copy_state(handshake, stored, offset_of!(Handshake, task));
     }
-    true
+
+    global_methods! {
+        fn try_next(scratch, step: u32, avoid: Avoid) -> Search {
+            tasks::try_next(&Maps, scratch, step, avoid)
+        } else Search::Ended;
+
+        fn dispatch(scratch, mark: u32, has_entry: bool) -> Syn {
+            redispatch::dispatch(&Maps, scratch, mark, has_entry)
+        } else Syn::Late;
+
+        fn settle(scratch, is_current: bool) -> Answer {
+            redispatch::settle(&Maps, scratch, is_current)
+        } else Answer::Late;
+
+        fn has_task(scratch, mark: u32, may_wait: bool) -> bool {
+            service::has_task(&Maps, scratch, mark, may_wait)
+        } else false;
+
+        fn pick(scratch, mark: u32, is_new: bool) -> bool {
+            service::pick(&Maps, scratch, mark, is_new)
+        } else false;
+
+        fn update_handshake(scratch) -> bool {
+            let (Some(stored), handshake) = (get(&scratch.key), &scratch.handshake) else {
+                return false;
+            };
+            // SAFETY: an aligned element, whose memory outlives the program's run.
+            unsafe {
+                let winner = &raw mut (*stored).winner;
+                if compare_exchange(winner, UNDECIDED, handshake.winner) != UNDECIDED {
+                    return false;
+                }
+                copy_state(handshake, stored, offset_of!(Handshake, task));
+            }
+            true
+        } else false;
+    }
 }
 
+/// This is a [global function](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]

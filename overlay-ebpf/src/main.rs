@@ -69,6 +69,9 @@ fn port<P: Hook>(mut packet: P) -> i32 {
             _ => forward::from_port(&mut packet, verdict),
         }
     });
+    if let (Origin::Balanced, Err(DropReason::Policy)) = (origin, action) {
+        balance::count_denial(&packet);
+    }
     discard::on_error(&packet, action)
 }
 
@@ -131,7 +134,10 @@ fn tunnelled<P: Hook>(
     verdict: &Verdict<'static>,
     origin: Origin,
 ) -> Result<i32, DropReason> {
-    policy::admit(packet, verdict)?;
+    if let Err(reason) = policy::admit(packet, verdict) {
+        let (at, _, port) = verdict.policed();
+        return Ok(redispatch::deny(packet, reason, at as u32, port));
+    }
     match verdict {
         Verdict::Decap { .. } => decapsulate::deliver(packet, verdict, origin),
         _ => forward::tunnelled(packet, verdict, origin),

@@ -30,7 +30,6 @@ use crate::atomic::compare_exchange;
 use crate::cache::{
     self, OVL_CPU_FDB, OVL_CPU_NETS, OVL_CPU_PORTS, OVL_CPU_SENDERS, OVL_CPU_VTEPS,
 };
-use crate::handshakes::OVL_FORMER;
 use crate::stages::policy;
 
 #[map]
@@ -139,10 +138,11 @@ pub fn own_scratch<'s>() -> Option<&'s mut Scratch> {
     }
 }
 
-/// Whether a port exists. Unlike [`Tables::port`], this leaves the cache as it is.
+/// A port's flags, if it exists. Unlike [`Tables::port`], this leaves the cache as it is.
 #[inline(always)]
-pub fn has_port(ifindex: u32) -> bool {
-    OVL_PORTS.get_ptr(ifindex).is_some()
+pub fn port_flags(ifindex: u32) -> Option<u32> {
+    // SAFETY: as for the lookups in `Maps`.
+    unsafe { OVL_PORTS.get(ifindex) }.map(|port| aligned(port).flags)
 }
 
 /// The maps, as the verdict functions see them.
@@ -201,12 +201,6 @@ impl Tables for Maps {
     fn neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry> {
         // SAFETY: as above.
         unsafe { OVL_NEIGHBOURS.get(key) }
-    }
-
-    #[inline(always)]
-    fn former_neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry> {
-        // SAFETY: as above.
-        unsafe { OVL_FORMER.get(key) }
     }
 
     #[inline(always)]

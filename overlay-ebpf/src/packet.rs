@@ -22,7 +22,7 @@ use overlay_common::counters::DropReason;
 use overlay_common::ingress::Entrance;
 use overlay_common::layout::{MARK_ADMITTED, MARK_FROM_HOST};
 use overlay_common::policy::Direction;
-use overlay_common::redispatch::published::Mark;
+use overlay_common::redispatch::Mark;
 use overlay_common::verdict::{Frame, Tables};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, PROTO_TCP, VLAN_ID_MASK, be16};
 

@@ -1,5 +1,5 @@
 //! Sends what [redispatch](overlay_common::redispatch) needs: a client's SYN in place of a task's refusal,
-//! and a reset in place of a task that has ended.
+//! a reset for a task that has lost or in place of one that has ended, and the denial of a SYN.
 //!
 //! Any program may see a reason for that. It sends the frame over the punt link and back, which needs no
 //! agent. So only the program for the agent's frames has the code here, and the frame comes there with
@@ -14,7 +14,7 @@ use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE};
 use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Tables, Verdict, resend_then};
 use overlay_common::wire::{
-    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, half, put_half, put_word, word,
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, OUTER_V4_LEN, put_word, word,
 };
 use overlay_common::{ingress, punt};
 
@@ -22,11 +22,11 @@ use crate::conntrack::with_parsed;
 use crate::internal_error::internal_error;
 use crate::maps::{Maps, counted};
 use crate::packet::{Packet, Skb};
-use crate::segment::{self, ACKNOWLEDGEMENT_AT};
+use crate::segment::{self, ACKNOWLEDGEMENT_AT, SEQUENCE_AT};
 use crate::stages::balance::{self, Answered, Balanced};
 use crate::stages::decapsulate::Decap as _;
 use crate::stages::punt::detour;
-use crate::stages::{capture, encapsulate, policy};
+use crate::stages::{capture, discard, encapsulate, policy};
 use crate::verifier::{Decided, Decision, Vacant, global_function};
 use crate::{handshakes, sockets};
 
@@ -45,10 +45,8 @@ enum Turned {
     Delivered,
     /// It is a segment from the port now.
     Segment,
-    /// It is a SYN to a VIP now.
-    ToVip,
-    /// It is a SYN to a published port's first task now.
-    ToPublished,
+    /// It is a SYN to a service now.
+    Syn,
     /// Its connection has ended or gone on meanwhile.
     Late,
     /// The kernel refused to change it.
@@ -71,16 +69,39 @@ global_function!(
     pub fn lacks_listener<P: Hook>(packet: &mut P, vni: u32, port: u32) -> bool {
         let lacks = with_parsed(packet, vni, |packet, scratch| {
             scratch.select(port, Kind::INGRESS);
-            scratch.packet.is_syn()
-                && scratch.packet.tcp_sequence() != TRACED_SEQUENCE
+            is_syn_for_task(scratch)
                 && Maps.may_redispatch()
                 && sockets::find_socket(packet, scratch) == Socket::None
                 && sockets::has_namespace(port)
-                && ingress::is_for_task(&Maps, scratch)
         });
         lacks == Some(true)
     }
+
+    /// Drops a frame that the filter of `port` has parsed and refused. It has `at` bytes of outer headers. If a policy
+    /// has denied a SYN to a task, the client's host gets a [denial](tcp::DENIAL), and counts no failure.
+    pub fn deny<P: Hook>(packet: &mut P, reason: DropReason, at: u32, port: u32) -> i32 {
+        let dropped = discard::drop_frame(packet, reason, false);
+        let is_told = Maps.with_scratch(|scratch| is_syn_for_task(scratch));
+        if reason != DropReason::Policy || is_told != Some(true) {
+            return dropped;
+        }
+        let family = if at == OUTER_V4_LEN as u32 {
+            Family::V4
+        } else {
+            Family::V6
+        };
+        match packet.decap(family) {
+            Ok(()) => detour(packet, punt::Kind::ToRedispatch, port),
+            Err(_) => dropped,
+        }
+    }
 );
+
+#[inline(always)]
+fn is_syn_for_task(scratch: &Scratch) -> bool {
+    let is_real = scratch.packet.is_syn() && scratch.packet.tcp_sequence() != TRACED_SEQUENCE;
+    is_real && ingress::is_for_task(&Maps, scratch)
+}
 
 /// Carries out [`Verdict::Redispatch`], or with `is_offer` [`Verdict::Offer`]. The steps are separate
 /// functions that the program calls itself, because the stack has no room for a frame in between.
@@ -93,7 +114,7 @@ pub fn resend(
     let vni = Maps.port(port).ok_or(DropReason::UnknownPort)?.vni;
     let turned = match is_offer {
         true => ovl_offer(packet.ctx, vni, port),
-        false => ovl_restore_syn(packet.ctx, vni, port),
+        false => ovl_redispatch(packet.ctx, vni, port),
     };
     match turned {
         Turned::Delivered => return Ok(TC_ACT_STOLEN),
@@ -104,11 +125,8 @@ pub fn resend(
                 .is_some_and(|entrance| entrance.aliased);
             crate::ingress::restore_port(packet, port, aliased)?;
         }
-        Turned::ToVip | Turned::ToPublished => {
-            let balanced = match turned {
-                Turned::ToVip => balance::balance(packet, vni, port),
-                _ => balance::steer(packet, port),
-            };
+        Turned::Syn => {
+            let balanced = balance::balance(packet, vni, port);
             balanced.result()?;
             if balanced == Balanced::Back {
                 return packet.redirect(port);
@@ -142,7 +160,7 @@ pub fn resend(
     }
     match balance::restore_vip(packet, vni, ifindex)? {
         Answered::To(port) => counted(packet.redirect(port), Stat::Switched),
-        Answered::Refused => Ok(detour(packet, punt::Kind::ToRedispatch, ifindex)),
+        Answered::Done(action) => Ok(action),
     }
 }
 
@@ -154,13 +172,19 @@ fn decide<'s>(packet: &Skb, port: u32, slot: Vacant<'s>) -> Decided<'s> {
     })
 }
 
-/// Turns the refusal of a connection of `port` into that connection's SYN. This is a global function: see
+/// Turns a frame for `port` as [`Verdict::Redispatch`] says. This is a global function: see
 /// [`global_function`](crate::verifier::global_function).
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn ovl_restore_syn(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
+extern "C" fn ovl_redispatch(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
     turn(&mut Skb::new(ctx), vni, |packet, scratch| {
+        let parsed = &scratch.packet;
+        if parsed.is_syn() {
+            return reply(packet, scratch, tcp::DENIAL, (0, parsed.tcp_sequence()));
+        } else if parsed.is_syn_ack() {
+            return reply(packet, scratch, tcp::RST, (parsed.tcp_acknowledgement(), 0));
+        }
         scratch.select_reversed(port, Kind::SERVICE);
         let Some(handshake) = handshakes::get(&scratch.key) else {
             return Ok(Turned::Late);
@@ -169,14 +193,11 @@ extern "C" fn ovl_restore_syn(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turne
         let handshake = unsafe { &mut *handshake };
         // However long the frame was on its way, it must not count as a retransmission.
         handshake.sent_ms = Maps.now_ms();
-        segment::answer_with(packet, &scratch.packet, &handshake.syn)?;
+        segment::answer_with(packet, &scratch.packet, &handshake.syn.0)?;
         packet.store(0, &handshake.macs[0])?;
         packet.store(6, &handshake.macs[1])?;
         packet.set_mark(handshake.mark);
-        Ok(match handshake.mark {
-            0 => Turned::ToVip,
-            _ => Turned::ToPublished,
-        })
+        Ok(Turned::Syn)
     })
 }
 
@@ -194,16 +215,27 @@ extern "C" fn ovl_offer(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
             return Ok(Turned::Delivered);
         }
         let syn = &scratch.packet;
-        let reset = segment::new_header(tcp::RST | tcp::ACK).ok_or_else(|| internal_error!())?;
-        put_half(reset, 0, half(&syn.flow.ports, 2));
-        put_half(reset, 2, half(&syn.flow.ports, 0));
         let next = syn.tcp_sequence().wrapping_add(syn.tcp_data_len() + 1);
-        put_word(reset, ACKNOWLEDGEMENT_AT, next.to_be());
-        segment::answer_with(packet, syn, reset)?;
-        packet.store(0, scratch.src_mac())?;
-        packet.store(6, scratch.dst_mac())?;
-        Ok(Turned::Segment)
+        reply(packet, scratch, tcp::RST | tcp::ACK, (0, next))
     })
+}
+
+/// Turns the parsed segment into one for its sender, with these flags, sequence and acknowledgement number.
+#[inline(always)]
+fn reply(
+    packet: &mut Skb,
+    scratch: &Scratch,
+    flags: u8,
+    numbers: (u32, u32),
+) -> Result<Turned, DropReason> {
+    let header = segment::new_header(flags).ok_or_else(|| internal_error!())?;
+    put_word(header, 0, word(&scratch.flow.ports, 0).rotate_left(16));
+    put_word(header, SEQUENCE_AT, numbers.0.to_be());
+    put_word(header, ACKNOWLEDGEMENT_AT, numbers.1.to_be());
+    segment::answer_with(packet, &scratch.packet, header)?;
+    packet.store(0, scratch.src_mac())?;
+    packet.store(6, scratch.dst_mac())?;
+    Ok(Turned::Segment)
 }
 
 /// Removes the punt link's headers, and calls `then` with the parsed frame.

@@ -60,6 +60,25 @@ macro_rules! global_function {
 }
 pub(crate) use global_function;
 
+/// Implements methods that work on the [`Scratch`] as [global functions](global_function). The value after `else`
+/// is for the verifier, which doesn't know that there always is one.
+macro_rules! global_methods {
+    ($(fn $name:ident($scratch:ident $(, $arg:ident: $type:ty)*) -> $result:ty $body:block else $otherwise:expr;)*) => {$(
+        #[inline(always)]
+        fn $name(&self, scratch: &mut Scratch $(, $arg: $type)*) -> $result {
+            // SAFETY: nothing else has this name.
+            #[unsafe(export_name = concat!("ovl_", stringify!($name)))]
+            #[inline(never)]
+            extern "C" fn $name(scratch: *mut Scratch $(, $arg: $type)*) -> $result {
+                let Some($scratch) = $crate::verifier::lent(scratch) else { return $otherwise };
+                $body
+            }
+            $name(scratch $(, $arg)*)
+        }
+    )*};
+}
+pub(crate) use global_methods;
+
 /// Room for a verdict in the entry point's stack frame. A function can't return one, because the verifier
 /// refuses to copy the bytes that its variant leaves unwritten.
 pub struct Slot(MaybeUninit<Verdict<'static>>);

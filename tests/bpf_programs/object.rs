@@ -440,3 +440,16 @@ fn load(name: &str, program: &mut Program) {
     }
     .unwrap_or_else(|error| panic!("{name}: {error}"));
 }
+
+impl Outcome {
+    /// Whether a policy has dropped the frame, which is on its way to become a denial.
+    pub fn is_denial(&self) -> bool {
+        let marker = self
+            .bytes
+            .first_chunk()
+            .and_then(overlay_common::punt::decode);
+        let is_turned =
+            marker.is_some_and(|it| it.kind == overlay_common::punt::Kind::ToRedispatch);
+        is_turned && self.action == Action::Redirect && self.drops == [DropReason::Policy]
+    }
+}

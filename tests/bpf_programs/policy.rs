@@ -2,12 +2,15 @@
 
 use std::net::IpAddr;
 
+use overlay_common::conntrack::{self, Scratch, Untracked};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::{FdbEntry, FdbKey, PORT_POLICED, names};
 use overlay_common::policy::Direction::{self, Egress, Ingress};
 use overlay_common::policy::ICMP;
 use overlay_common::punt::Kind;
 use overlay_common::verdict::testing::Memory;
+use overlay_common::verdict::testing::Slice;
+use overlay_common::wire::OUTER_V4_LEN;
 use overlay_common::wire::{Family, map_v4};
 use overlay_core::policy::PortRange;
 use overlay_core::rules::{Effect, Peer, Ports, Rule, RuleSet, digest};
@@ -103,8 +106,35 @@ fn comes_in(object: &mut Object, inner: &[u8]) {
     sends(object, &UPLINK, Stat::Decapsulated, &from_r(inner), inner);
 }
 
+/// Only a SYN for the task A has a response, which goes to the sender's host.
 fn is_denied(object: &mut Object, inner: &[u8]) {
-    drops(object, &UPLINK, DropReason::Policy, &from_r(inner));
+    let mut parsed = Scratch::default();
+    conntrack::parse(&Slice::new(inner), &Untracked, &mut parsed, 0, VNI);
+    if !parsed.packet.is_syn() || *parsed.dst_mac() != mac(A) {
+        return drops(object, &UPLINK, DropReason::Policy, &from_r(inner));
+    }
+    let sequence = parsed.packet.tcp_sequence();
+    for hook in UPLINK {
+        let outcome = object.run(hook, &from_r(inner));
+        assert!(outcome.is_denial(), "{hook:?}: {outcome:?}");
+        let sent = object.run(Hook::AgentTc, &outcome.bytes);
+        assert_eq!(
+            (sent.action, &sent.bytes[..6]),
+            (Action::Redirect, &NEXT_HOP[..])
+        );
+        conntrack::parse(
+            &Slice::new(&sent.bytes),
+            &Untracked,
+            &mut parsed,
+            OUTER_V4_LEN,
+            VNI,
+        );
+        assert!(
+            parsed.packet.is_denial() && *parsed.dst_mac() == mac(R),
+            "{sent:?}"
+        );
+        assert_eq!(parsed.packet.tcp_acknowledgement(), sequence);
+    }
 }
 
 #[test]

@@ -19,7 +19,7 @@ use overlay_common::layout::{
 };
 use overlay_common::punt::{self, Kind};
 use overlay_common::redispatch::ATTEMPTS;
-use overlay_common::redispatch::published::Mark;
+use overlay_common::redispatch::Mark;
 use overlay_common::redispatch::tasks::{FIRST_SLOT, HEAD_SLOT, Head, name_of_port};
 use overlay_common::service::{Peer, SlotKey};
 use overlay_common::wire::{Family, Mac, OUTER_V4_LEN, ip16, map_v4};
@@ -68,9 +68,11 @@ struct Connection {
     /// The index of the hook.
     hook: usize,
     tasks: Vec<Behaviour>,
-    /// The task that has ignored the last SYN, and that SYN.
-    unanswered: Option<(usize, Segment)>,
-    /// Whether that SYN had data.
+    /// The tasks that have ignored a SYN, each with that SYN.
+    unanswered: Vec<(usize, Segment)>,
+    /// The task that has got the last SYN.
+    last: Option<usize>,
+    /// Whether it has ignored one with data.
     is_pinned: bool,
     end: Option<End>,
 }
@@ -120,7 +122,8 @@ fn exercise(count: usize, is_published: bool) {
             has_data: rng.random_ratio(1, 4),
             hook: rng.random_range(0..2),
             tasks,
-            unanswered: None,
+            unanswered: Vec::new(),
+            last: None,
             is_pinned: false,
             end: None,
         }
@@ -149,10 +152,13 @@ fn exercise(count: usize, is_published: bool) {
                 );
             }
             Some(End::Refused) => {}
-            None => assert!(
-                connection.is_pinned || has(Behaviour::Listens) == 0 || has(Behaviour::Ignores) > 5,
-                "{connection:?}"
-            ),
+            None => {
+                assert!(
+                    connection.is_pinned || has(Behaviour::Listens) == 0 || count > ATTEMPTS,
+                    "{connection:?}"
+                );
+                connection.check_slow_answer(&mut object);
+            }
         }
     }
     let ends =
@@ -166,21 +172,18 @@ impl Connection {
     fn send_syn(&mut self, object: &mut Object, is_first: bool) {
         let syn = self.syn(is_first && self.has_data);
         let mut sent = self.run_port(object, &syn);
-        let (silent, mut refusers) = (self.unanswered.take(), Vec::new());
+        let mut refusers = Vec::new();
         loop {
             let (task, got) = self.received_syn(&sent, &syn, refusers.is_empty());
             assert!(!refusers.contains(&task), "{self:?}: {task} is asked twice");
-            if let Some((before, late)) = silent.as_ref().filter(|_| refusers.is_empty()) {
+            if let Some(before) = self.last.replace(task).filter(|_| refusers.is_empty()) {
                 let stays = self.is_pinned || self.tasks.len() == 1;
-                assert_eq!(task == *before, stays, "{self:?}");
-                if !stays {
-                    self.check_late_answer(object, late);
-                }
+                assert_eq!(task == before, stays, "{self:?}");
             }
             let answer = match self.tasks[task] {
                 Behaviour::Ignores => {
                     self.is_pinned |= !got.data.is_empty();
-                    self.unanswered = Some((task, got));
+                    self.unanswered.push((task, got));
                     return;
                 }
                 Behaviour::Listens => got.answer(|header| header.syn = true).frame(),
@@ -188,6 +191,14 @@ impl Connection {
                 Behaviour::Rejects => got.port_unreachable(),
             };
             let outcome = object.run(UPLINK[self.hook], &from_r(&answer));
+            if outcome.drops == [DropReason::LateAnswer] {
+                // A silent task may still accept.
+                assert!(
+                    !self.unanswered.is_empty() && self.tasks[task] != Behaviour::Listens,
+                    "{self:?}"
+                );
+                return;
+            }
             assert_eq!(outcome.action, Action::Redirect, "{self:?}: {outcome:?}");
             let marker = outcome.bytes.first_chunk().and_then(punt::decode);
             if marker.is_none() {
@@ -266,29 +277,50 @@ impl Connection {
         }
     }
 
-    /// Checks that the client's socket doesn't get the SYN-ACK of a task that has lost the connection.
-    fn check_late_answer(&self, object: &mut Object, late: &Segment) {
-        let answer = late.answer(|header| header.syn = true);
-        let outcome = object.run(UPLINK[self.hook], &from_r(&answer.frame()));
-        if outcome.action == Action::Drop {
-            assert_eq!(outcome.drops, [DropReason::LateAnswer]);
-        } else {
-            assert_ne!(
-                Segment::parse(&outcome.bytes).ips[0],
-                self.syn(false).ips[1],
-                "{self:?}"
-            );
-        }
+    /// Checks that the first task to get a SYN wins with an answer that comes after all retransmissions.
+    fn check_slow_answer(&self, object: &mut Object) {
+        let (task, syn) = &self.unanswered[0];
+        let answer = syn.answer(|header| header.syn = true);
+        let got = Segment::parse(
+            &object
+                .run(UPLINK[self.hook], &from_r(&answer.frame()))
+                .bytes,
+        );
+        assert_eq!(
+            (got.ips[0], got.header.destination_port),
+            (self.address(VIP), self.port),
+            "{self:?}"
+        );
+        self.check_established(object, *task);
     }
 
-    /// Checks that the connection stays with its task, even after a SYN that has crossed the SYN-ACK.
+    /// Checks that the connection stays with its task after late SYNs, and that other tasks get a reset.
     fn check_established(&self, object: &mut Object, task: usize) {
         let (syn, mut ack) = (self.syn(false), self.syn(false));
         (ack.header.syn, ack.header.ack) = (false, true);
-        for segment in [&syn, &ack] {
-            // Only unanswered connections have the mark of a published port.
-            let sent = object.run(self.port_hook(), &segment.frame());
-            assert_eq!(self.received(&sent).0, task, "{self:?}");
+        for (loser, late) in self.unanswered.iter().filter(|(other, _)| *other != task) {
+            let answer = late.answer(|header| header.syn = true);
+            let turned = object.run(UPLINK[self.hook], &from_r(&answer.frame()));
+            let (receiver, Segment { header, .. }) =
+                self.received(&object.run(Hook::AgentTc, &turned.bytes));
+            let expected = (
+                *loser,
+                late.header.source_port,
+                answer.header.acknowledgment_number,
+            );
+            assert_eq!(
+                (receiver, header.source_port, header.sequence_number),
+                expected,
+                "{self:?}"
+            );
+            assert!(header.rst && !header.ack);
+        }
+        for segment in [&syn, &ack, &syn, &ack] {
+            assert_eq!(
+                self.received(&self.run_port(object, segment)).0,
+                task,
+                "{self:?}"
+            );
         }
     }
 
@@ -311,11 +343,7 @@ impl Connection {
     }
 
     fn syn(&self, has_data: bool) -> Segment {
-        // nftables has chosen a task already.
-        let (client, server) = match self.is_published {
-            true => (OUTSIDE, task(usize::from(self.port / 2) % self.tasks.len())),
-            false => (A, VIP),
-        };
+        let (client, server) = (if self.is_published { OUTSIDE } else { A }, VIP);
         let mut header = TcpHeader::new(self.port, 80, u32::MAX - u32::from(self.port % 7), 64_240);
         header.syn = true;
         let options = [
@@ -441,7 +469,7 @@ fn object(count: usize, is_published: bool) -> Object {
     };
     for (family, address) in [(Family::V4, map_v4 as fn(Ip4) -> _), (Family::V6, ip6)] {
         let name = match is_published {
-            true => name_of_port(family, TCP.into(), PUBLISHED.host_port),
+            true => name_of_port(family, TCP.into(), PUBLISHED.host_port, 80),
             false => address(VIP),
         };
         slots.insert(SlotKey::new(VNI, name, HEAD_SLOT), head.to_slot());

@@ -166,6 +166,11 @@ fn a_connection_stays_with_its_backend_and_a_new_one_is_balanced_anew() {
     set_backends(&mut object, &[B]);
     for (syn, first) in syns.zip(first) {
         assert_eq!(backend_of(&mut object, &later(syn.clone())), first);
+        // Only its task can tell whether a SYN is a late one.
+        assert_eq!(backend_of(&mut object, &syn), first);
+        let mut reset = syn.clone();
+        reset[47] = overlay_common::conntrack::tcp::RST;
+        assert_eq!(backend_of(&mut object, &reset), first);
         assert_eq!(backend_of(&mut object, &syn), B[3]);
     }
 }

@@ -55,7 +55,7 @@ pub fn shows_services_and_connections(
     shows_an_incident(page, lab, client)
 }
 
-/// The service `db` has no server at port 99.
+/// The service `db` has no server at port 99, and accepts no other connection through its VIP.
 fn shows_an_incident(page: &mut Page, lab: &Lab, client: &Container) -> Result<()> {
     let host = lab.host(2);
     let vip: IpAddr =

@@ -276,8 +276,8 @@ fn iperf_through_the_mesh(lab: &Lab, outside: &Outside) -> Result<()> {
     let through = IpAddr::from(host.ip);
     wait_until("the task is known", SOON, || {
         let rules = host.ns.run("nft list ruleset").unwrap_or_default();
-        let place = format!("to {}:5201", perf.ip);
-        rules.matches(&place).count() == 2
+        let translations = rules.lines().filter(|rule| rule.contains("dnat ip to"));
+        translations.filter(|rule| rule.ends_with(":5201")).count() == 2
     })?;
     let tcp = iperf3(&outside.ns, &perf.ns, through, Load::Tcp, 1)?;
     ensure!(tcp.gbit > 0.05, "{tcp:?}");

@@ -105,6 +105,8 @@ struct Bed<'a> {
     load: SteadyLoad,
     /// With a service's task, through its VIP: only the programs know which.
     told: Told,
+    /// The same at a published port. Half of them were first offered to a task that doesn't listen.
+    published: Vec<Told>,
     task: Container,
     /// Clients, and where they reach the task: its VIPs, and the port that host 1 publishes.
     routes: Vec<(Ns, SocketAddr)>,
@@ -118,7 +120,7 @@ impl<'a> Bed<'a> {
         let overlay = Overlay::start_network(lab, &[args.as_str(); 2], "--ipv6")?;
         let (c1, c2) = (overlay.c(1).clone(), overlay.c(2).clone());
         let made = lab.host(1).overlay_json(&format!(
-            "service create web --network uber-net --publish {PUBLISHED}:{}",
+            "service create web --network uber-net --publish 8082:80 --publish {PUBLISHED}:{}",
             idle::PORT
         ))?;
         let vip = |index: usize| -> Result<IpAddr> {
@@ -130,7 +132,7 @@ impl<'a> Bed<'a> {
             (c1.ns.clone(), (vip, idle::PORT).into()),
             (c1.ns.clone(), (vip6, idle::PORT).into()),
             (outside.ns.clone(), (lab.host(1).ip, PUBLISHED).into()),
-            (outside.ns, (host6, PUBLISHED).into()),
+            (outside.ns.clone(), (host6, PUBLISHED).into()),
         ];
         let ns = lab.add_container("c3")?;
         let options = "--network uber-net --service web";
@@ -141,7 +143,11 @@ impl<'a> Bed<'a> {
             told = Told::connect(&c1.ns, (vip, 80)).ok();
             told.is_some()
         })?;
+        Container::attach(lab.host(1), &lab.add_container("deaf")?, "deaf", options)?;
+        lab.verify_clean(NOTICED)?;
+        let connect = |_| Told::connect(&outside.ns, (lab.host(1).ip, 8082));
         Ok(Bed {
+            published: (0..16).map(connect).collect::<Result<_>>()?,
             told: told.context("no connection")?,
             load: SteadyLoad::start(&c1.ns, &c2.ns, c2.ip)?,
             lab,
@@ -191,12 +197,18 @@ impl<'a> Bed<'a> {
         })?;
         // The load runs on the new programs for a while.
         sleep(SECOND / 2);
+        self.published
+            .iter_mut()
+            .try_for_each(|told| told.echo(5000))?;
         self.told.echo(5000)
     }
 
     /// Nothing is lost, and all can go on from here.
     fn conclude(mut self) -> Result<Overlay> {
         self.told.echo(50_000)?;
+        self.published
+            .iter_mut()
+            .try_for_each(|told| told.echo(50_000))?;
         let report = self.load.finish()?;
         ensure!(
             report.received == report.sent && report.bytes_received == report.bytes_sent,

@@ -52,7 +52,7 @@ fn connections_follow_the_balancing() {
 
         // A saved ruleset must load again, or the host's whole firewall would be lost at the next boot.
         let (saved, listed) = (lab.dir().join("ruleset"), host.ns.run("nft list ruleset")?);
-        ensure!(listed.contains("typeof numgen"), "{listed}");
+        ensure!(listed.contains("ct reply ip saddr"), "{listed}");
         std::fs::write(&saved, listed)?;
         lab.c(5).run(&format!("nft -f {}", saved.display()))?;
         older.echo(1000)?;

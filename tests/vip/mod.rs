@@ -174,20 +174,32 @@ fn tcx_balances() {
         refuses(&c3.ns, vip6)?;
 
         let c4 = attach(lab, 1, 4, "--network uber-net")?;
-        let (c1, c2) = (task(lab, 1, 1)?, task(lab, 2, 2)?);
-        // From other hosts, from the same one, and from a task, which may get itself.
+        let c1 = task(lab, 1, 1)?;
+        // The only task gets its own connections, which seem to come from the VIP.
+        for vip in [vip, vip6] {
+            reaches(&c1.ns, vip, &[&c1])?;
+            let mut told = with(&c1.ns, vip, &c1)?;
+            ensure!(
+                told.client == vip && ask_udp(&c1.ns, at(vip))?.0 == "c1",
+                "{told:?}"
+            );
+            told.echo(2 << 20)?;
+        }
+        let c2 = task(lab, 2, 2)?;
+        // From other hosts, from the same one, and from a task, whose TCP gets another one.
         for from in [&c3, &c4, &c1, &c2] {
+            let others =
+                Vec::from_iter([&c1, &c2].into_iter().filter(|task| task.name != from.name));
             for vip in [vip, vip6] {
                 let label = from.ns.label();
-                reaches(&from.ns, vip, &[&c1, &c2])?;
+                reaches(&from.ns, vip, &others)?;
                 let mut udp = BTreeSet::new();
-                for to in [&c1, &c2] {
+                for to in &others {
                     let mut told = with(&from.ns, vip, to)?;
-                    let seen = match from.name == to.name {
-                        true => vip,
-                        false => from.ips[usize::from(vip.is_ipv6())],
-                    };
-                    ensure!(told.client == seen, "{label}: {told:?}");
+                    ensure!(
+                        told.client == from.ips[usize::from(vip.is_ipv6())],
+                        "{label}: {told:?}"
+                    );
                     told.echo(2 << 20)?;
                 }
                 for _ in 0..32 {

@@ -5,13 +5,15 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_common::wire::PROTO_TCP;
 use overlay_lab::{
-    Cluster, Container, Flapping, Lab, Ns, Outside, Teller, Told, http, test, wait_until,
+    Cluster, Container, Flapping, Lab, Ns, Outside, Teller, Told, ask_udp, http, test, wait_until,
 };
+use overlay_netfilter::conntrack::{self, Filter};
 
 use super::{BIN, SOON, TASK, at, attach, reaches_at, refuses_at, service, spec};
 
@@ -19,6 +21,14 @@ const METRICS: &str = "127.0.0.1:9478";
 const PORTS: &str = "--publish-add 8080:80 --publish-add 8080:80/udp --publish-add 8081-8082:81-82";
 /// Enough connections that each task is the first one of some.
 const CONNECTIONS: usize = 24;
+const OUTCOMES: [&str; 6] = [
+    "accepted",
+    "redispatched",
+    "refused",
+    "unanswered",
+    "closed",
+    "denied",
+];
 
 #[test]
 fn tcx_redispatches() {
@@ -28,7 +38,7 @@ fn tcx_redispatches() {
         bed.a_closed_port_is_refused_and_shown()?;
         bed.only_the_service_is_redispatched()?;
         bed.datagrams_leave_a_closed_port()?;
-        bed.a_connection_outlives_its_first_task()?;
+        bed.the_hosts_conntrack_names_no_task()?;
         bed.a_task_without_a_link_needs_no_agent()
     });
 }
@@ -58,10 +68,21 @@ fn options_and_policies_decide_as_before() {
         bed.flapping_servers_refuse_nobody()?;
         bed.a_port_is_used_again_after_a_reset()?;
         bed.a_sticky_client_has_one_substitute()?;
+        bed.a_sticky_client_outlasts_a_lost_syn()?;
+        bed.a_banned_client_is_no_failure()?;
+        bed.a_rule_for_a_task_is_named()?;
+        bed.a_service_without_a_vip_is_published()?;
         bed.other_hosts_tasks_stand_in_for_preferred_ones()?;
         bed.policies_apply_to_each_attempt()?;
         bed.an_unready_task_is_no_substitute()?;
         bed.a_host_can_switch_it_off()
+    });
+}
+
+#[test]
+fn the_first_answer_wins_on_a_slow_link() {
+    exercise("tcx", "", |bed| {
+        bed.a_round_trip_is_longer_than_a_retransmission()
     });
 }
 
@@ -172,7 +193,12 @@ impl Bed<'_> {
         self.ignore_syns(&[0, 1, 2], true)?;
         ensure!(Told::connect(&client, at(vip)).is_err());
         self.ignore_syns(&[0, 1, 2], false)?;
-        let expected = [CONNECTIONS / 3, 2 * CONNECTIONS / 3, 1, 1];
+        self.listen(&[])?;
+        ensure!(Told::connect(&client, at(vip)).is_err());
+        // Now the service accepts nothing at all.
+        ensure!(Told::connect(&client, (vip, 78)).is_err());
+        self.listen(&[0])?;
+        let expected = [CONNECTIONS / 3, 2 * CONNECTIONS / 3, 2, 1, 1, 0];
         let mut grown = Vec::new();
         wait_until("the outcomes are counted", SOON, || {
             let now = self.outcomes(3).unwrap_or(before);
@@ -192,7 +218,17 @@ impl Bed<'_> {
             ensure!(refuses == (task["name"] != "c1"), "{tasks:#}");
         }
         let shown = self.lab.host(2).overlay("service ps web")?;
-        ensure!(shown.contains("yes, refuses ports 79,80"), "{shown}");
+        ensure!(shown.contains("yes, refuses ports 78,80"), "{shown}");
+        let status = self.lab.host(3).overlay("status")?;
+        let findings = Vec::from_iter(
+            status
+                .lines()
+                .filter(|line| line.contains("lately refused")),
+        );
+        ensure!(
+            findings.len() == 1 && findings[0].contains("c2, c5"),
+            "{status}"
+        );
         Ok(())
     }
 
@@ -240,18 +276,27 @@ impl Bed<'_> {
         Ok(())
     }
 
-    /// nftables goes on translating to the first task, whose address the host must still resolve.
-    fn a_connection_outlives_its_first_task(&mut self) -> Result<()> {
+    /// So connections go on when another task is removed, and when the host forgets its neighbours.
+    fn the_hosts_conntrack_names_no_task(&mut self) -> Result<()> {
         self.listen(&[0])?;
         let connect = |to| Told::connect(&self.outside.ns, to);
         let targets = self.published(3).into_iter().cycle().take(CONNECTIONS);
         let mut open = targets.map(connect).collect::<Result<Vec<_>>>()?;
-        let (host, gone) = (self.lab.host(3), self.tasks[2].clone());
-        gone.detach(self.lab.host(2))?;
-        wait_until("the task has left nftables", SOON, || {
-            let rules = host.ns.run("nft list ruleset");
-            rules.is_ok_and(|rules| !rules.contains(&format!("{}:80", gone.ip)))
+        let (host, mut servers) = (self.lab.host(3), BTreeSet::new());
+        let filter = Filter::ToPort {
+            protocol: PROTO_TCP,
+            port: 8080,
+        };
+        host.ns.within(|| {
+            Ok(conntrack::for_each(filter, |flow| {
+                servers.extend([flow.by])
+            })?)
         })?;
+        ensure!(
+            servers == self.vips.iter().map(|vip| at(*vip)).collect(),
+            "{servers:?}"
+        );
+        self.tasks[2].detach(self.lab.host(2))?;
         for restarts in [false, true] {
             if restarts {
                 self.cluster.restart_with(3, "")?;
@@ -381,6 +426,151 @@ impl Bed<'_> {
         self.update("--sticky=false")
     }
 
+    fn a_sticky_client_outlasts_a_lost_syn(&mut self) -> Result<()> {
+        self.listen(&[0, 1, 2])?;
+        self.update("--sticky")?;
+        let every_other = "table inet own { chain input { type filter hook input priority 0; \
+                           tcp flags syn numgen inc mod 2 0 drop; }; }";
+        for (from, to) in [
+            (&self.clients[0].ns, at(self.vips[0])),
+            (&self.outside.ns, self.published(3)[0]),
+        ] {
+            let (own, before) = (Told::connect(from, to)?.server, from.repeated_syns()?);
+            let task = self
+                .tasks
+                .iter()
+                .find(|task| task.name == own)
+                .context("no task")?;
+            nft(&task.ns, every_other)?;
+            ensure!(
+                Told::connect(from, to)?.server == own && from.repeated_syns()? > before,
+                "{to}"
+            );
+            nft(&task.ns, "delete table inet own")?;
+        }
+        self.update("--sticky=false")
+    }
+
+    /// Host 1 has a task and balances, while host 3 only hears from the tasks' hosts.
+    fn a_banned_client_is_no_failure(&mut self) -> Result<()> {
+        self.listen(&[0, 1, 2])?;
+        self.lab
+            .host(1)
+            .overlay("policy add ban --network uber-net --from outside --action deny")?;
+        self.lab.verify_clean(SOON)?;
+        for host in [1, 3] {
+            let (before, to) = (self.outcomes(host)?, self.published(host)[0]);
+            for _ in 0..CONNECTIONS {
+                let connect = || Ok(TcpStream::connect_timeout(&to, Duration::from_millis(50)));
+                let error = self
+                    .outside
+                    .ns
+                    .within(connect)?
+                    .err()
+                    .map(|error| error.kind());
+                ensure!(error == Some(ErrorKind::TimedOut), "{error:?}");
+            }
+            let denied = self.outcomes(host)?[5] - before[5];
+            ensure!(denied == CONNECTIONS, "host{host} counts {denied}");
+        }
+        self.lab.host(1).overlay("policy rm ban")?;
+        self.lab.verify_clean(SOON)
+    }
+
+    fn a_rule_for_a_task_is_named(&mut self) -> Result<()> {
+        self.listen(&[0, 1, 2])?;
+        let (host, to) = (self.lab.host(3), self.published(3)[0]);
+        let reject = |ip| {
+            let chain = "chain forward { type filter hook forward priority 0";
+            nft(
+                &host.ns,
+                &format!("table inet own {{ {chain}; ip daddr {ip} tcp dport 80 reject; }}; }}"),
+            )
+        };
+        reject(self.tasks[0].ip)?;
+        ensure!(servers(&self.outside.ns, to)?.contains("c1"));
+        let said = host
+            .overlay("verify")
+            .unwrap_or_else(|error| format!("{error:#}"));
+        ensure!(
+            said.contains(&format!(
+                "rule 1 of the chain 'forward' in the table own names the task {}",
+                self.tasks[0].ip
+            )),
+            "{said}"
+        );
+        reject(self.vips[0])?;
+        refuses_at(&self.outside.ns, to)?;
+        nft(&host.ns, "delete table inet own")
+    }
+
+    /// Two such services have the same address and target port in the host's conntrack.
+    fn a_service_without_a_vip_is_published(&mut self) -> Result<()> {
+        let (host, mut tasks) = (self.lab.host(1), Vec::new());
+        for (name, port) in [("one", 9001), ("two", 9002)] {
+            let options =
+                format!("--network uber-net --endpoint-mode dnsrr -p {port}:80 -p {port}:80/udp");
+            host.overlay(&format!("service create {name} {options}"))?;
+            let (ns, options) = (
+                self.lab.add_container(name)?,
+                format!("--network uber-net --service {name}"),
+            );
+            let task = Container::attach(host, &ns, &format!("{name}1"), &options)?;
+            tasks.push((Teller::serve(&ns, 80, &task.name)?, task, port));
+        }
+        for (_, task, port) in &tasks {
+            for to in [1, 3].map(|host| SocketAddr::from((self.lab.host(host).ip, *port))) {
+                reaches_at(&self.outside.ns, to, &[task])?;
+                ensure!(ask_udp(&self.outside.ns, to)?.0 == task.name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Each client retransmits its SYN before the first answer comes.
+    fn a_round_trip_is_longer_than_a_retransmission(&mut self) -> Result<()> {
+        const ROUND_TRIP: Duration = Duration::from_millis(1200);
+        let paths = [
+            (&self.clients[0].ns, at(self.vips[0])),
+            (&self.outside.ns, self.published(3)[0]),
+        ];
+        // Only the tunnel is slow.
+        self.lab
+            .router()
+            .run("ip rule add priority 150 ipproto tcp lookup main")?;
+        let distance = self.lab.move_apart(ROUND_TRIP, 0)?;
+        let ask = |(from, to): (&Ns, SocketAddr)| {
+            let mut socket =
+                from.within(|| Ok(TcpStream::connect_timeout(&to, 2 * ROUND_TRIP)?))?;
+            socket.set_read_timeout(Some(4 * ROUND_TRIP))?;
+            anyhow::Ok(socket.read_exact(&mut [0])?)
+        };
+        std::thread::scope(|scope| {
+            let all = paths.into_iter().cycle().take(CONNECTIONS);
+            let threads = Vec::from_iter(all.map(|path| scope.spawn(move || ask(path))));
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().unwrap())
+        })?;
+        ensure!(self.clients[0].ns.repeated_syns()? > 0);
+        // Without a reset, a task repeats its SYN-ACK for a minute.
+        let is_waiting = |task: &Container| {
+            task.ns
+                .run("ss -Htn state syn-recv")
+                .is_ok_and(|all| !all.is_empty())
+        };
+        wait_until("the other tasks are reset", 4 * ROUND_TRIP, || {
+            !self.tasks.iter().any(is_waiting)
+        })?;
+        for host in self.lab.hosts() {
+            self.lab
+                .router()
+                .run(&format!("ip rule del iif {}", host.router_port()))?;
+        }
+        drop(distance);
+        Ok(())
+    }
+
     fn other_hosts_tasks_stand_in_for_preferred_ones(&mut self) -> Result<()> {
         self.update("--prefer-local")?;
         let paths = [
@@ -412,7 +602,7 @@ impl Bed<'_> {
         for client in &self.clients {
             for _ in &self.tasks {
                 let connect = || {
-                    Ok(std::net::TcpStream::connect_timeout(
+                    Ok(TcpStream::connect_timeout(
                         &vip,
                         Duration::from_millis(300),
                     )?)
@@ -454,7 +644,7 @@ impl Bed<'_> {
         ensure!(servers(&self.clients[1].ns, at(self.vips[0]))? == self.names(&[0]));
         wait_until("refusals are counted", SOON, || {
             self.outcomes(3)
-                .is_ok_and(|[_, redispatched, refused, _]| redispatched == 0 && refused >= 2)
+                .is_ok_and(|[_, redispatched, refused, ..]| redispatched == 0 && refused >= 2)
         })
     }
 
@@ -495,10 +685,13 @@ impl Bed<'_> {
 
     fn wait_for_all_tasks(&mut self) -> Result<()> {
         self.listen(&[0, 1, 2])?;
-        let tasks = Vec::from_iter(&self.tasks);
-        self.paths()
-            .iter()
-            .try_for_each(|(from, to)| reaches_at(from, *to, &tasks))
+        self.paths().iter().try_for_each(|(from, to)| {
+            let others = self
+                .tasks
+                .iter()
+                .filter(|task| task.ns.name() != from.name());
+            reaches_at(from, *to, &Vec::from_iter(others))
+        })
     }
 
     /// Each kind of client with its server's address: beside a task or not, a task itself, and a host.
@@ -529,17 +722,13 @@ impl Bed<'_> {
             .collect()
     }
 
-    /// A host's counts of accepted, redispatched, refused and unanswered connections.
-    fn outcomes(&self, host: usize) -> Result<[usize; 4]> {
+    /// A host's counts of connections, for each of the [`OUTCOMES`].
+    fn outcomes(&self, host: usize) -> Result<[usize; 6]> {
         // The page is cached for a second.
         std::thread::sleep(Duration::from_millis(1100));
         let page = http::get(&self.lab.host(host).ns, METRICS, "/metrics")?.ok()?;
-        let mut counts = [0; 4];
-        for (count, outcome) in
-            counts
-                .iter_mut()
-                .zip(["accepted", "redispatched", "refused", "unanswered"])
-        {
+        let mut counts = [0; 6];
+        for (count, outcome) in counts.iter_mut().zip(OUTCOMES) {
             let series = format!(
                 "overlay_dp_service_connections_total{{service=\"web\",outcome=\"{outcome}\"}} "
             );

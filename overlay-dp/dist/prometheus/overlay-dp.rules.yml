@@ -55,7 +55,7 @@ groups:
       - alert: OverlayDpServiceFails
         expr: >-
           sum by (job, service) (rate(overlay_dp_service_connections_total{outcome=~"refused|unanswered"}[5m]))
-          / sum by (job, service) (rate(overlay_dp_service_connections_total[5m])) > 0.05
+          / sum by (job, service) (rate(overlay_dp_service_connections_total{outcome!~"closed|denied"}[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -70,7 +70,7 @@ pub mod names {
     pub const SLOTS: &str = "OVL_SLOTS";
     /// `LruHashMap<Key, Handshake>`: see [`crate::redispatch`].
     pub const HANDSHAKES: &str = "OVL_HANDSHAKES";
-    /// `LruHashMap<u32 identity, [i64; 4]>`: each service's [events](crate::redispatch::Event).
+    /// `LruHashMap<u32 identity, [i64; 6]>`: each service's [events](crate::redispatch::Event).
     pub const OUTCOMES: &str = "OVL_OUTCOMES";
     /// `LruHashMap<RefusalKey, u32>`: when a task has last refused a connection, in seconds of the
     /// monotonic clock, unless it has accepted one since.
@@ -179,7 +179,7 @@ pub const MARK_UNFILTERED: u32 = 0x4f56_0400;
 /// Replaces [`MARK_ADMITTED`] on what the host itself sends into a network.
 pub const MARK_FROM_HOST: u32 = 0x4f56_1800;
 /// The first of the marks that replace both on packets to the published ports of services: see
-/// [`Mark`](crate::redispatch::published::Mark).
+/// [`Mark`](crate::redispatch::Mark).
 pub const MARK_BALANCED: u32 = 0x4f58_0000;
 
 /// A port's flag: the host itself is behind it, so frames from it may have any source IP, if they

@@ -46,7 +46,7 @@ pub enum Kind {
     /// From a port's XDP program, and back to a tcx program, which can send the two frames of
     /// [`Verdict::Reopen`](crate::verdict::Verdict::Reopen). The frame has no outer headers.
     ToReopen = 9,
-    /// From any program, and back to a tcx program: a task's refusal of a connection of the port. See
+    /// From any program, and back to a tcx program: a segment of a handshake, for the port. See
     /// [`Verdict::Redispatch`](crate::verdict::Verdict::Redispatch).
     ToRedispatch = 10,
     /// The same way: a SYN for the port, whose task may have ended. See

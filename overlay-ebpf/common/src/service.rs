@@ -1,15 +1,14 @@
-//! Virtual IPs (VIPs) of services: which backend a connection goes to, and how its replies get the
-//! VIP as their source again.
+//! The balancer: which task gets a connection to a service, and how its replies get the service's address again.
 //!
-//! Both happen on the client's host. A frame to the VIP's MAC is readdressed to a backend, and then
-//! handled as any frame to this backend. A frame from a backend gets the VIP as its source if it
-//! belongs to such a connection. The backends notice nothing of this.
+//! Both happen on the client's host. A frame to the MAC of a service's virtual IP (VIP) is readdressed to a
+//! task, and then handled as any frame to this task. The tasks notice nothing of this. For a published
+//! port, the client is the host's router port: nftables has translated the packet to the VIP, or to the
+//! gateway's address if there is none, and has given it a [mark](redispatch::Mark).
 //!
-//! A connection stays with its backend as long as that exists, whatever other backends come and go.
-//! A client's new TCP connections take turns among the VIP's [tasks], and may be
-//! [redispatched](redispatch). UDP flows and sticky clients get the backend of their slot in the
-//! VIP's table (consistent hashing). Like the verdicts, this code uses neither packet pointers nor
-//! maps directly.
+//! A connection stays with its task as long as that exists, whatever other tasks come and go. At a VIP, a
+//! client's new TCP connections take turns among the [tasks]. Everything else goes by a hash that is the
+//! same on all hosts. New connections may be [redispatched](redispatch). Like the verdicts, this code uses
+//! neither packet pointers nor maps directly.
 //!
 //! The client may also have a direct connection from the same port to the same backend. The backend
 //! must see two different connections: see [`source_port`].
@@ -23,11 +22,13 @@ pub use crate::conntrack::{FlowKey, Peer};
 use crate::counters::DropReason;
 use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
-use crate::redispatch::tasks::{self, Head};
-use crate::redispatch::{self, Event, Handshakes, Syn, TRACED_SEQUENCE, published};
+use crate::redispatch::tasks::{self, FIRST_SLOT};
+use crate::redispatch::{self, Answer, Event, Handshakes, Syn, TRACED_SEQUENCE};
 use crate::source_port::{self, Sockets};
 use crate::verdict::Tables;
-use crate::wire::{Ip16, PROTO_TCP, PROTO_UDP, copy_mac, half, ip_eq, mac_eq, words};
+use crate::wire::{
+    Ip16, PROTO_TCP, PROTO_UDP, copy_mac, half, ip_eq, mac_eq, put_half, words, zero_ip,
+};
 
 /// Number of slots in a VIP's table. It is prime, so that every order in which backends claim slots
 /// covers all of them.
@@ -70,6 +71,11 @@ impl SlotKey {
     pub const fn slot(&self) -> u32 {
         self.slot
     }
+
+    /// Whether a full map must make room for it. Nothing stands in for the list of a published port.
+    pub const fn is_reserved(&self) -> bool {
+        self.slot < RESERVED_SLOTS || (self.slot >= FIRST_SLOT && self.vip[0] == 0xff)
+    }
 }
 
 /// The tables of the VIPs.
@@ -78,12 +84,12 @@ pub trait Slots {
     fn slot(&self, key: &SlotKey) -> Option<&Peer>;
 }
 
-/// Chooses the backend for the parsed frame, which `port` has sent to a VIP. Leaves the backend in
-/// `scratch.entry.peer`, or returns false if there is none.
+/// Chooses the task for the parsed frame, which `port` has sent to a service. `mark` is as in a
+/// [`Handshake`](redispatch::Handshake). With [`Answer::Deliver`], the task is in `scratch.entry.peer`.
 ///
-/// The backend may be the sender itself. Then the frame goes back with its source and destination
-/// exchanged. So the backend takes its own connection for one from the VIP. It replies to the VIP,
-/// which sends the reply back in the same way.
+/// The task may be the sender itself. Then the frame goes back with its source and destination
+/// exchanged. So the task takes its own connection for one from the VIP. It replies to the VIP,
+/// which sends the reply back in the same way. Only such replies get the other answers.
 ///
 /// # Errors
 /// Refuses a new connection for which there is no source port, or no room in conntrack.
@@ -92,107 +98,152 @@ pub fn choose<T: Handshakes, S: Sockets>(
     tables: &T,
     sockets: &S,
     scratch: &mut Scratch,
-    port: u32,
-) -> Result<bool, DropReason> {
+    (port, mark): (u32, u32),
+) -> Result<Answer, DropReason> {
     let table = tables.conntrack();
     scratch.select(port, Kind::SERVICE);
     if !is_balanced(scratch) {
-        return Ok(false);
+        return Ok(Answer::Unrelated);
     }
-    // A SYN starts a new connection, whatever an earlier one from the same port has left.
-    if !scratch.packet.is_syn() {
-        let mut direction = Direction::Original;
-        let mut found = table.find(scratch);
-        if !found {
-            // This may be the backend's reply to its own connection.
-            scratch.key.flow.swap_ports();
-            direction = Direction::Reply;
-            found = table.find(scratch) && scratch.is_from_peer();
+    let (has_entry, mut state) = (table.find(scratch), State::NEW);
+    let mut syn = Syn::First;
+    if scratch.packet.is_syn() && scratch.packet.tcp_sequence() != TRACED_SEQUENCE {
+        syn = tables.dispatch(scratch, mark, has_entry);
+        if syn == Syn::Again && has_entry && ip_eq(&scratch.entry.peer.ip, &scratch.target.ip) {
+            syn = Syn::Tracked;
+        } else if syn == Syn::First && !tables.pick(scratch, mark, true) {
+            syn = Syn::NoTask;
         }
-        if found && is_backend(tables, scratch) {
-            let is_refused = scratch.entry.state.is_refused() && scratch.packet.has_header();
-            if !is_refused || direction == Direction::Reply {
-                copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
-                scratch.update(table, direction);
-                return Ok(true);
-            }
+    } else if has_entry && tables.has_task(scratch, mark, scratch.flow.is_tcp()) {
+        match scratch.entry.state.is_refused() && scratch.packet.has_header() {
+            true => state = redispatch::move_flow(tables, scratch, mark),
+            false => syn = Syn::Tracked,
+        }
+    } else if has_entry && scratch.flow.is_tcp() && !scratch.packet.is_syn() {
+        // The agent resets the connection, because a policy may drop another task's reset.
+        // Without an agent, the retransmission goes to that task.
+        table.remove(scratch);
+        syn = Syn::NoTask;
+    } else {
+        let answer = find_own_reply(tables, scratch, has_entry);
+        if answer != Answer::Unrelated {
+            return Ok(answer);
         }
         scratch.select(port, Kind::SERVICE);
-    }
-    if !scratch.packet.has_header() {
-        return Ok(false);
-    }
-    let has_entry = table.find(scratch);
-    let mut state = State::NEW;
-    if has_entry && scratch.entry.state.is_refused() && is_backend(tables, scratch) {
-        state = redispatch::move_flow(tables, scratch, 0);
-    } else if !tables.pick(scratch, has_entry) {
-        return Ok(false);
-    }
-    let [p0, p1, ..] = scratch.flow.ports;
-    scratch.target.port = source_port::adjacent([p0, p1]);
-    let mut has_port = false;
-    if has_entry {
-        // A SYN may be a retransmission, so it keeps the port.
-        let is_same = ip_eq(&scratch.entry.peer.ip, &scratch.target.ip);
-        has_port = scratch.entry.state.is_open() && is_same;
-        if has_port {
-            scratch.target.port = scratch.entry.peer.port;
-        }
-        table.remove(scratch);
-        // The agent resets the connection, because a policy may drop another backend's reset.
-        // Without an agent, the retransmission goes to that backend.
-        if !is_same && scratch.packet.flow.is_tcp() && !scratch.packet.is_syn() {
-            return Ok(false);
+        if !scratch.packet.has_header() || !tables.pick(scratch, mark, false) {
+            syn = Syn::NoTask;
         }
     }
-    if mac_eq(&scratch.target.mac, scratch.src_mac()) {
-        scratch.target.port = [0; 2];
-    } else if !has_port {
-        source_port::detect_hidden_sockets(table, sockets, scratch, port);
-        source_port::allocate(table, sockets, scratch, port)?;
+    match syn {
+        Syn::NoTask => return Ok(Answer::Unrelated),
+        Syn::Late => return Ok(Answer::Late),
+        Syn::Tracked => {
+            copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
+            scratch.update(table, Direction::Original);
+            return Ok(Answer::Deliver);
+        }
+        Syn::First if has_entry => table.remove(scratch),
+        Syn::First => {}
+        Syn::Again => table.admit(scratch)?,
     }
-    source_port::create_from(table, scratch, port, state).map(|()| true)
+    choose_port(table, sockets, scratch, (port, mark))?;
+    if syn == Syn::First {
+        return source_port::create_from(table, scratch, port, state).map(|()| Answer::Deliver);
+    }
+    scratch.select_replies(port);
+    scratch.entry.peer.set_vip(&scratch.flow, &scratch.macs[0]);
+    scratch.entry.state = State::NEW;
+    table.store(scratch);
+    scratch.entry.peer.set(&scratch.target);
+    Ok(Answer::Deliver)
 }
 
-/// Leaves the backend for the parsed frame in `scratch.target`, or returns false if there is none. The
-/// frame begins a flow, repeats a SYN, or has lost its backend. `has_entry` says that `scratch.entry`
-/// is the one for `scratch.key`.
+/// Handles the parsed frame as a task's reply to its own connection, unless it `has_entry` as a client's.
 #[inline(always)]
-pub fn pick<T: Handshakes>(tables: &T, scratch: &mut Scratch, has_entry: bool) -> bool {
-    if !scratch.packet.is_syn() || scratch.packet.tcp_sequence() == TRACED_SEQUENCE {
-        return pick_by_hash(tables, scratch);
+fn find_own_reply<T: Handshakes>(tables: &T, scratch: &mut Scratch, has_entry: bool) -> Answer {
+    if has_entry || scratch.packet.is_syn() {
+        return Answer::Unrelated;
     }
-    let syn = tables.repeat(scratch);
-    if matches!(syn, Syn::Target | Syn::Nowhere) {
-        return syn == Syn::Target;
+    scratch.key.flow.swap_ports();
+    scratch.entry.state = State::NEW;
+    let is_current = tables.conntrack().find(scratch)
+        && scratch.is_from_peer()
+        && tables.has_task(scratch, 0, true);
+    redispatch::observe(tables, scratch, is_current)
+}
+
+/// Chooses the source port that `scratch.target` sees.
+#[inline(always)]
+fn choose_port<C: Conntrack, S: Sockets>(
+    table: &C,
+    sockets: &S,
+    scratch: &mut Scratch,
+    (port, mark): (u32, u32),
+) -> Result<(), DropReason> {
+    // A client from outside keeps its port, which is the same on any host that its connection moves to.
+    put_half(&mut scratch.target.port, 0, half(&scratch.flow.ports, 0));
+    if mac_eq(&scratch.target.mac, scratch.src_mac()) {
+        scratch.target.port = [0; 2];
+        return Ok(());
+    } else if mark == 0 {
+        scratch.target.port = source_port::adjacent(scratch.target.port);
+        source_port::detect_hidden_sockets(table, sockets, scratch, port);
+    } else if !table.tracks_direct(port) {
+        table.set_tracks_direct(port);
     }
-    let Scratch { flow, entry, .. } = &*scratch;
-    let Some(head) = Head::find(tables, flow.vni, flow.dst) else {
-        // The VIP has no tasks, or the map has no room for their list.
-        let has_backend = pick_by_hash(tables, scratch);
-        if !has_backend {
-            let service = service_of_vip(tables, scratch);
-            tables.count_event(service, Event::Opened);
-            tables.count_event(service, Event::Refused);
+    source_port::allocate(table, sockets, scratch, port)
+}
+
+/// Whether the parsed frame from `port` is for a task, but its open connection belongs to the one in
+/// `scratch.entry.peer`. Release 0.8.0 leaves such connections at published ports.
+#[inline(always)]
+pub fn is_moved<T: Handshakes>(tables: &T, scratch: &mut Scratch, port: u32) -> bool {
+    scratch.select(port, Kind::SERVICE);
+    let is_moved = is_balanced(scratch)
+        && !scratch.packet.is_syn()
+        && tables.conntrack().find(scratch)
+        && !ip_eq(&scratch.entry.peer.ip, &scratch.flow.dst)
+        && tables.has_task(scratch, 0, true);
+    if is_moved {
+        scratch.update(tables.conntrack(), Direction::Original);
+    }
+    is_moved
+}
+
+/// Leaves the first task for the parsed frame's flow in `scratch.target`, or returns false if there is none.
+/// `is_new` says that the frame opens a TCP connection, whose handshake then begins.
+#[inline(always)]
+pub fn pick<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32, is_new: bool) -> bool {
+    let has_task = find_first(tables, scratch, mark, is_new);
+    if is_new && has_task {
+        redispatch::begin(tables, scratch);
+    } else if is_new {
+        let service = identity(tables, scratch, mark);
+        tables.count_event(service, Event::Opened);
+        tables.count_event(service, Event::Refused);
+    }
+    has_task
+}
+
+#[inline(always)]
+fn find_first<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32, is_new: bool) -> bool {
+    let head = tasks::begin_search(tables, scratch, mark);
+    let (is_sticky, preferred) = head.map_or((false, 0), |head| (head.is_sticky, head.preferred));
+    let has_slot = match mark {
+        0 => {
+            (is_new && !is_sticky && take_turn(tables, scratch, preferred))
+                || pick_by_hash(tables, scratch)
         }
-        return has_backend;
+        _ => is_sticky && tasks::read_slot(tables, scratch, hash(&scratch.flow, true) % SLOTS),
     };
-    // The SYN-ACK may have crossed this SYN. Or the handshake was displaced, and may have had data.
-    if has_entry
-        && entry.state.is_opening()
-        && syn == Syn::Unknown
-        && tasks::is_reachable(tables, flow.vni, &entry.peer, head.service)
-    {
-        scratch.target.set(&scratch.entry.peer);
+    // Members of a cluster look for each other at their VIP, and may give up when they meet themselves. Only
+    // TCP can fall back to the sender if no other task accepts.
+    if has_slot && !(scratch.flow.is_tcp() && mac_eq(&scratch.target.mac, scratch.src_mac())) {
         return true;
+    } else if !has_slot {
+        scratch.target.ip = zero_ip();
     }
-    let has_turn = !head.is_sticky && take_turn(tables, scratch, head.preferred);
-    if !has_turn && !pick_by_hash(tables, scratch) {
-        return false;
-    }
-    tables.begin(scratch, head.service, 0);
-    true
+    tasks::replace_target(tables, scratch) || has_slot
 }
 
 /// Makes the next of the VIP's first `count` tasks the target. Each client has its own turn for each
@@ -206,9 +257,7 @@ fn take_turn<T: Handshakes>(tables: &T, scratch: &mut Scratch, count: u32) -> bo
         u64::from(*port) << 32 | u64::from(server),
         hash(flow, false),
     );
-    let slot = turn
-        .checked_rem(count)
-        .map(|index| tasks::FIRST_SLOT + index);
+    let slot = turn.checked_rem(count).map(|index| FIRST_SLOT + index);
     let task = slot.and_then(|slot| tables.slot(&SlotKey::new(flow.vni, flow.dst, slot)));
     task.map(|task| scratch.target.set(task)).is_some()
 }
@@ -223,21 +272,26 @@ fn pick_by_hash<T: Slots>(tables: &T, scratch: &mut Scratch) -> bool {
     backend.map(|backend| scratch.target.set(backend)).is_some()
 }
 
-/// Looks up the connection to which the parsed frame for `port` is a reply. If there is one, it
-/// goes through a VIP and is in `scratch.key`, or `scratch.entry.peer` is the host's router port.
+/// Decides about the parsed frame for `port`, which may be a reply. If it is one, its connection is balanced
+/// and has `scratch.key`, or `scratch.entry.peer` is the host's router port.
 #[inline(always)]
-pub fn find_reply<C: Conntrack>(table: &C, scratch: &mut Scratch, port: u32) -> bool {
+pub fn find_reply<T: Handshakes>(tables: &T, scratch: &mut Scratch, port: u32) -> Answer {
+    let table = tables.conntrack();
     scratch.select(port, Kind::REPLY);
-    if !scratch.packet.has_flow() || !scratch.key.flow.has_ports() || !table.find(scratch) {
-        return false;
-    }
+    let is_current =
+        scratch.packet.has_flow() && scratch.key.flow.has_ports() && table.find(scratch);
     // Replies open no connection. This is a new one, from a port that was used before.
-    if scratch.packet.is_syn() || is_of_older_connection(scratch) {
+    if is_current && scratch.packet.is_syn() {
         table.remove(scratch);
-        return false;
+    } else if scratch.key.kind == Kind::SERVICE {
+        return redispatch::observe(tables, scratch, is_current);
+    } else if scratch.packet.is_denial() {
+        return Answer::Denial;
+    } else if is_current {
+        scratch.update(table, Direction::Reply);
+        return Answer::Deliver;
     }
-    scratch.update(table, Direction::Reply);
-    true
+    Answer::Unrelated
 }
 
 /// Tracks that the replies to the parsed frame belong to the host, if the host has redirected it.
@@ -319,37 +373,35 @@ fn is_balanced(scratch: &Scratch) -> bool {
     scratch.packet.has_flow() && matches!(scratch.key.flow.protocol as u8, PROTO_TCP | PROTO_UDP)
 }
 
-/// Whether the parsed reply shows that a [moved](published) SYN has met a connection with the same
-/// ports, which its client has through another published port. The SYN's retransmission goes elsewhere.
+/// Whether the entry's peer is still a task of the service that the parsed frame is for. The address may have
+/// gone to another service since. `may_wait` is as for [`tasks::is_task`].
 #[inline(always)]
-fn is_of_older_connection(Scratch { packet, entry, .. }: &Scratch) -> bool {
-    entry.state.is_syn_sent()
-        && packet.has_header()
-        && !packet.is_handshake()
-        && !packet.is_reset()
-        && published::moved_within(entry).is_some()
-}
-
-/// Whether the entry's peer is still a task of the VIP's service. The VIP may have gone to another
-/// service since.
-#[inline(always)]
-fn is_backend<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
-    let (flow, service) = (&scratch.key.flow, service_of_vip(tables, scratch));
-    // Only TCP has a reason to wait for an unreachable host.
+pub fn has_task<T: Handshakes>(
+    tables: &T,
+    scratch: &mut Scratch,
+    mark: u32,
+    may_wait: bool,
+) -> bool {
+    let service = identity(tables, scratch, mark);
     tasks::is_task(
         tables,
-        flow.vni,
+        scratch.flow.vni,
         &scratch.entry.peer,
         service,
-        flow.is_tcp(),
+        may_wait,
     )
 }
 
-/// The identity of the service to whose VIP the parsed frame goes, or 0.
+/// The identity of the service that the parsed frame is for, or 0.
 #[inline(always)]
-fn service_of_vip<T: Tables>(tables: &T, scratch: &Scratch) -> u32 {
+fn identity<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> u32 {
     let vip = tables.fdb(&FdbKey::new(scratch.flow.vni, *scratch.dst_mac()));
-    vip.map_or(0, |vip| vip.identity())
+    match vip.map_or(0, |vip| vip.identity()) {
+        // The gateway stands for all services without a VIP.
+        0 => tasks::find_list(tables, &scratch.flow, mark, &mut scratch.target.ip)
+            .map_or(0, |head| head.service),
+        identity => identity,
+    }
 }
 
 /// Distributes connections over the slots.

@@ -9,8 +9,9 @@
 //! such a client has used a VIP, its direct connections to tasks get entries that reserve their
 //! ports.
 
-use crate::conntrack::{Conntrack, Direction, Kind, Scratch, State};
+use crate::conntrack::{Conntrack, Direction, Key, Kind, Scratch, State};
 use crate::counters::DropReason;
+use crate::ingress::is_for_task;
 use crate::layout::PORT_ROUTER;
 use crate::outer::mix;
 use crate::policy::EPHEMERAL;
@@ -90,12 +91,22 @@ pub fn find_free<C: Conntrack, S: Sockets>(
             Socket::Unconnected => is_moved(scratch),
             Socket::Connected | Socket::TimeWait => true,
         };
-        if !has_socket && !table.find(scratch) {
+        if !has_socket && !is_taken(table, scratch) {
             return true;
         }
         scratch.target.port = candidate(scratch, mix(attempt, table.now()));
     }
     false
+}
+
+/// Whether the selected replies are those of a connection, or of another one's attempt that may yet succeed.
+#[inline(always)]
+fn is_taken<C: Conntrack>(table: &C, scratch: &mut Scratch) -> bool {
+    table.find(scratch) || {
+        let (Key { kind, flow, .. }, own) = (&scratch.key, &scratch.flow);
+        let is_own = ip_eq(&flow.dst, &own.dst) && word(&flow.ports, 0) == word(&own.ports, 0);
+        *kind == Kind::SERVICE && scratch.entry.state.is_syn_sent() && !is_own
+    }
 }
 
 /// Keeps the direct connection of the parsed frame from `port` apart from translated ones. Returns
@@ -130,11 +141,11 @@ pub fn translate_direct<T: Tables, S: Sockets>(
         scratch.target_destination();
         scratch.select_replies(port);
         // If the MAC is the peer's, the host has redirected this very frame.
-        if table.find(scratch) && !scratch.is_from_peer() {
+        if is_taken(table, scratch) && !scratch.is_from_peer() {
             allocate(table, sockets, scratch, port)?;
             table.set_tracks_direct(port);
         } else if !table.tracks_direct(port)
-            || is_router(tables, port)
+            || (is_router(tables, port) && !is_for_task(tables, scratch))
             || has_socket(sockets, scratch, port)
         {
             return Ok(false);
@@ -211,8 +222,7 @@ fn has_socket<S: Sockets>(sockets: &S, scratch: &mut Scratch, port: u32) -> bool
     sockets.socket(scratch) != Socket::None
 }
 
-/// Whether this is the host's router port. A router forwards the clients of published ports, which have no
-/// sockets here and use no VIP.
+/// Whether this is the host's router port.
 #[inline(always)]
 pub fn is_router<T: Tables>(tables: &T, port: u32) -> bool {
     tables

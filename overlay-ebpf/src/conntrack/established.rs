@@ -14,13 +14,16 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_map_pop_elem};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, Queue};
-use overlay_common::conntrack::{Conntrack, Entry, Key, Kind, QUOTA_DIVISOR, Ticket};
+use overlay_common::conntrack::{
+    Conntrack, Entry, Key, Kind, QUOTA_DIVISOR, ROUTER_QUOTAS, Ticket,
+};
 use overlay_common::counters::DropReason;
+use overlay_common::layout::PORT_ROUTER;
 use overlay_common::sizes::{self, CONNECTIONS};
 
 use super::{refresh, spare, with_reply};
 use crate::atomic::add;
-use crate::maps::{Maps, aligned, has_port};
+use crate::maps::{Maps, aligned, port_flags};
 use crate::verifier::Admission;
 
 /// Tickets to check for each new one. With four, those of closed connections take up at most a
@@ -80,7 +83,7 @@ pub fn update(key: &Key, entry: &Entry) -> bool {
     // SAFETY: the entry is in a map.
     unsafe { refresh(known, entry) };
     // The queue also moves while no connections are opened.
-    if !entry.state.is_closing() {
+    if !entry.state.has_fin() {
         sweep(1);
     }
     true
@@ -178,7 +181,8 @@ fn sweep_one() -> bool {
         return false;
     };
     if let Some(entry) = entry_of(ticket) {
-        if entry.has_expired(&ticket.key.flow, Maps.now()) || !has_port(ticket.key.port) {
+        if entry.has_expired(&ticket.key.flow, Maps.now()) || port_flags(ticket.key.port).is_none()
+        {
             ovl_ct_release();
         } else {
             let _ = OVL_CT_SWEEP.push(ticket, 0);
@@ -232,8 +236,12 @@ extern "C" fn ovl_ct_room(port: u32, quota: usize) -> Admission {
     let capacity = OVL_CT_CAPACITY.load();
     // SAFETY: an aligned number, whose memory outlives the program's run.
     let held = counter(port, quota).map_or(0, |held| unsafe { held.read_volatile() });
+    let quota = i64::from(capacity / QUOTA_DIVISOR);
+    let is_router = || port_flags(port).is_some_and(|flags| flags & PORT_ROUTER != 0);
     match OVL_CT_COUNT.get(0) {
-        _ if held >= (capacity / QUOTA_DIVISOR).into() => Admission::OverQuota,
+        _ if held >= quota && (held >= quota * i64::from(ROUTER_QUOTAS) || !is_router()) => {
+            Admission::OverQuota
+        }
         Some(count) if *count >= capacity.into() => Admission::Full,
         _ => Admission::Admitted,
     }

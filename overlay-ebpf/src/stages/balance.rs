@@ -5,14 +5,14 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
 use overlay_common::conntrack::{Conntrack, Kind, Peer, Scratch};
 use overlay_common::counters::{DropReason, Stat};
-use overlay_common::layout::{FdbEntry, FdbKey, PORT_ROUTER};
-use overlay_common::redispatch::published::{self, Mark};
-use overlay_common::redispatch::{self, Answer};
+use overlay_common::layout::{FdbEntry, FdbKey};
+use overlay_common::punt::Kind::ToRedispatch;
+use overlay_common::redispatch::{self, Answer, Handshakes, Mark};
 use overlay_common::service::{self, SlotKey, Slots};
 use overlay_common::verdict::{Tables, Verdict};
-use overlay_common::wire::{copy_ip, word};
 use overlay_common::{sizes, source_port};
 
+use super::punt::detour;
 use super::{Origin, classify};
 use crate::conntrack::with_parsed;
 use crate::maps::{Maps, aligned, count};
@@ -34,10 +34,12 @@ impl Slots for Maps {
     }
 }
 
-/// What [`answer`] returns for a refusal that must be redispatched. No interface has this index.
-const REFUSED: u32 = u32::MAX;
-/// What it returns for a [late answer](DropReason::LateAnswer).
-const LATE: u32 = REFUSED - 1;
+/// What [`answer`] returns for [`Answer::Redispatch`] and [`Answer::Reset`]. No interface has this index.
+const TURNED: u32 = u32::MAX;
+/// What it returns for [`Answer::Late`].
+const LATE: u32 = TURNED - 1;
+/// What it returns for [`Answer::Denial`].
+const DENIAL: u32 = TURNED - 2;
 
 /// What has become of a frame to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,12 +51,10 @@ pub enum Balanced {
     Back,
     /// It is unchanged, because there is no backend, or because it isn't part of a connection.
     No,
-    /// It is the sender's refusal of its own connection, which goes to another backend.
-    Refused,
+    /// It answers the sender's own SYN, and needs [`Verdict::Redispatch`].
+    Turned,
     /// See [`DropReason::LateAnswer`].
     Late,
-    /// It is a SYN whose task is gone, and which no other may have.
-    Gone,
     /// The kernel refused to change it.
     Failed,
     /// See [`DropReason::ConntrackFull`].
@@ -71,7 +71,6 @@ impl Balanced {
             Ok(balanced) => balanced,
             Err(DropReason::ConntrackFull) => Balanced::Full,
             Err(DropReason::ConntrackQuota) => Balanced::OverQuota,
-            Err(DropReason::UnknownDestination) => Balanced::Gone,
             Err(_) => Balanced::Failed,
         }
     }
@@ -80,9 +79,8 @@ impl Balanced {
     #[inline(always)]
     pub fn result(self) -> Result<(), DropReason> {
         match self {
-            Balanced::Sent | Balanced::Back | Balanced::No | Balanced::Refused => Ok(()),
+            Balanced::Sent | Balanced::Back | Balanced::No | Balanced::Turned => Ok(()),
             Balanced::Late => Err(DropReason::LateAnswer),
-            Balanced::Gone => Err(DropReason::UnknownDestination),
             Balanced::Failed => Err(DropReason::Helper),
             Balanced::Full => Err(DropReason::ConntrackFull),
             Balanced::OverQuota => Err(DropReason::ConntrackQuota),
@@ -94,8 +92,8 @@ impl Balanced {
 pub enum Answered {
     /// To this port.
     To(u32),
-    /// It refuses a connection, which another backend gets.
-    Refused,
+    /// It has been dealt with, and this is the hook's return value.
+    Done(i32),
 }
 
 /// Readdresses a port's frame to a task if it is for a VIP or a published port, and revises the decision.
@@ -104,12 +102,12 @@ pub fn choose_task<P: Hook>(packet: &P, decision: &mut Decision<'_>) -> Origin {
     let Ok(verdict) = decision.verdict() else {
         return Origin::Port;
     };
-    let (ifindex, mark) = (packet.ifindex(), packet.mark());
+    let ifindex = packet.ifindex();
     let balanced = match *verdict {
         Verdict::Balance { vni } => balance(packet, vni, ifindex),
         // Only the router's frames have marks.
-        _ if mark != 0 && (Mark::parse(mark).is_some() || Maps.tracks_direct(ifindex)) => {
-            steer(packet, ifindex)
+        _ if packet.mark() != 0 && verdict.task_network() != 0 && Maps.tracks_direct(ifindex) => {
+            follow_move(packet, verdict.task_network())
         }
         _ => Balanced::No,
     };
@@ -128,7 +126,7 @@ pub fn choose_task<P: Hook>(packet: &P, decision: &mut Decision<'_>) -> Origin {
                 policed: 0,
             });
         }
-        Balanced::Refused => decision.replace(Verdict::Redispatch { ifindex }),
+        Balanced::Turned => decision.replace(Verdict::Redispatch { ifindex }),
         Balanced::No => {}
         failed => decision.require(failed.result()),
     }
@@ -160,7 +158,8 @@ pub fn restore_vip<P: Hook>(packet: &P, vni: u32, port: u32) -> Result<Answered,
     match answer(packet, vni, port) {
         0 => Err(DropReason::Helper),
         LATE => Err(DropReason::LateAnswer),
-        REFUSED => Ok(Answered::Refused),
+        DENIAL => Ok(Answered::Done(P::DROP)),
+        TURNED => Ok(Answered::Done(detour(packet, ToRedispatch, port))),
         port => Ok(Answered::To(port)),
     }
 }
@@ -172,71 +171,69 @@ global_function!(
             if scratch.packet.is_syn() {
                 copy_syn(packet, scratch);
             }
-            if !service::choose(&Maps, &Kernel(packet), scratch, port)? {
-                return Ok(Balanced::No);
-            }
-            packet.store_at(0, &scratch.entry.peer.mac)?;
-            if !scratch.is_from_peer() {
-                translate(packet, scratch, End::Destination)?;
-                return Ok(Balanced::Sent);
-            }
+            let is_published =
+                Mark::parse(packet.mark()).is_some() && source_port::is_router(&Maps, port);
+            let mark = if is_published { packet.mark() } else { 0 };
+            let balanced = match service::choose(&Maps, &Kernel(packet), scratch, (port, mark))? {
+                Answer::Deliver if !scratch.is_from_peer() => return send_to_peer(packet, scratch),
+                Answer::Deliver => Balanced::Back,
+                Answer::Redispatch => Balanced::Turned,
+                Answer::Reset => return Ok(Balanced::Turned),
+                Answer::Unrelated => return Ok(Balanced::No),
+                Answer::Late | Answer::Denial => return Ok(Balanced::Late),
+            };
+            packet.store_at(0, scratch.src_mac())?;
             packet.store_at(6, scratch.dst_mac())?;
             swap_addresses(packet, &scratch.packet)?;
             if scratch.packet.is_error() {
                 swap_addresses(packet, &scratch.quoted)?;
             }
-            // The key has the client's ports, so they only differ in a frame from the server.
-            if word(&scratch.key.flow.ports, 0) == word(&scratch.flow.ports, 0) {
-                return Ok(Balanced::Back);
-            }
-            Ok(match observe(scratch) {
-                Answer::Deliver => Balanced::Back,
-                Answer::Late => Balanced::Late,
-                Answer::Redispatch => Balanced::Refused,
-            })
+            Ok(balanced)
         });
         balanced.map_or(Balanced::Failed, Balanced::of)
     }
-);
 
-global_function!(
-    /// See [`published::steer`]. The frame comes from `port`.
-    pub fn steer<P: Hook>(packet: &mut P, port: u32) -> Balanced {
-        let entry = Maps
-            .port(port)
-            .filter(|entry| entry.flags & PORT_ROUTER != 0);
-        let (Some(entry), mark) = (entry, packet.mark()) else {
-            return Balanced::No;
-        };
-        let steered = with_parsed(packet, entry.vni, |packet, scratch| {
-            if scratch.packet.is_syn() {
-                copy_syn(packet, scratch);
+    /// See [`service::is_moved`].
+    fn follow_move<P: Hook>(packet: &mut P, vni: u32) -> Balanced {
+        let followed = with_parsed(packet, vni, |packet, scratch| {
+            match service::is_moved(&Maps, scratch, packet.ifindex()) {
+                true => send_to_peer(packet, scratch),
+                false => Ok(Balanced::No),
             }
-            if !published::steer(&Maps, &Kernel(packet), scratch, (port, mark))? {
-                return Ok(Balanced::No);
-            }
-            packet.store_at(0, &scratch.entry.peer.mac)?;
-            translate(packet, scratch, End::Destination).map(|()| Balanced::Sent)
         });
-        steered.map_or(Balanced::Failed, Balanced::of)
+        followed.map_or(Balanced::Failed, Balanced::of)
+    }
+
+    /// Counts the connection of a balanced SYN as denied. A policy on this host has dropped it.
+    pub fn count_denial<P: Hook>(packet: &mut P) -> bool {
+        let vni = Maps.port(packet.ifindex()).map_or(0, |port| port.vni);
+        let counted = with_parsed(packet, vni, |packet, scratch| {
+            scratch.select_reversed(packet.ifindex(), Kind::REPLY);
+            // Whichever attempt it was, this leaves the key of its connection.
+            Maps.find(scratch);
+            if scratch.packet.is_syn() && Maps.find_handshake(scratch) {
+                redispatch::count_denial(&Maps, scratch);
+            }
+        });
+        counted.is_some()
     }
 );
+
+#[inline(always)]
+fn send_to_peer<P: Hook>(packet: &mut P, scratch: &mut Scratch) -> Result<Balanced, DropReason> {
+    packet.store_at(0, &scratch.entry.peer.mac)?;
+    translate(packet, scratch, End::Destination).map(|()| Balanced::Sent)
+}
 
 global_function!(
     /// Restores the VIP as the source of a reply to `port`, if the connection goes through one. Returns
     /// the port that gets the frame: `port`, or the host's router port if the host has redirected the
-    /// connection. Returns [`REFUSED`] or [`LATE`] if none does, and 0 if the kernel refuses to change it.
+    /// connection. Returns [`TURNED`], [`LATE`] or [`DENIAL`] if none does, and 0 if the kernel refuses to change it.
     fn answer<P: Hook>(packet: &mut P, vni: u32, port: u32) -> u32 {
         let answered: Option<Result<u32, DropReason>> =
             with_parsed(packet, vni, |packet, scratch| {
-                if !service::find_reply(&Maps, scratch, port) {
-                    if scratch.packet.is_routine() || !source_port::is_router(&Maps, port) {
-                        return Ok(port);
-                    }
-                    return Ok(receiver(published::observe(&Maps, scratch, port), port));
-                }
-                let mut port = port;
-                if scratch.key.kind == Kind::REPLY {
+                let (mut port, mut answer) = (port, service::find_reply(&Maps, scratch, port));
+                if answer == Answer::Deliver && scratch.key.kind == Kind::REPLY {
                     let router = Maps.fdb(&FdbKey::new(vni, scratch.entry.peer.mac));
                     let Some(router) = router.and_then(FdbEntry::port) else {
                         return Ok(port);
@@ -244,18 +241,20 @@ global_function!(
                     packet.store_at(0, &scratch.entry.peer.mac)?;
                     port = router;
                     // The connection may have got another source port there.
-                    if !Maps.tracks_direct(port)
-                        || !service::find_reply(&Maps, scratch, port)
-                        || scratch.key.kind == Kind::REPLY
-                    {
-                        return Ok(port);
+                    if Maps.tracks_direct(port) {
+                        answer = service::find_reply(&Maps, scratch, port);
                     }
                 }
-                let port = receiver(observe(scratch), port);
-                let Scratch { key, entry, .. } = scratch;
-                if published::moved_within(entry).is_none() {
-                    packet.store_at(6, &entry.vip_mac)?;
+                match answer {
+                    Answer::Deliver if scratch.key.kind == Kind::SERVICE => {}
+                    Answer::Redispatch => port = TURNED,
+                    Answer::Deliver | Answer::Unrelated => return Ok(port),
+                    Answer::Reset => return Ok(TURNED),
+                    Answer::Late => return Ok(LATE),
+                    Answer::Denial => return Ok(DENIAL),
                 }
+                let Scratch { key, entry, .. } = scratch;
+                packet.store_at(6, &entry.vip_mac)?;
                 entry.peer.set_vip(&key.flow, &entry.vip_mac);
                 translate(packet, scratch, End::Source)?;
                 Ok(port)
@@ -268,29 +267,10 @@ global_function!(
     /// Keeps the header of a SYN, which may begin a handshake. A truncated one is refused by every task.
     fn copy_syn<P: Hook>(packet: &mut P, scratch: *mut Scratch) -> bool {
         lent(scratch).is_some_and(|scratch| {
-            segment::copy_header(packet, &scratch.packet, &mut scratch.handshake.syn).is_some()
+            segment::copy_header(packet, &scratch.packet, &mut scratch.handshake.syn.0).is_some()
         })
     }
 );
-
-/// Calls [`redispatch::observe`] for a frame from the peer of `scratch.entry`.
-#[inline(always)]
-fn observe(scratch: &mut Scratch) -> Answer {
-    if scratch.packet.is_routine() {
-        return Answer::Deliver;
-    }
-    copy_ip(&mut scratch.target.ip, &scratch.entry.peer.ip);
-    redispatch::observe(&Maps, scratch)
-}
-
-#[inline(always)]
-fn receiver(answer: Answer, port: u32) -> u32 {
-    match answer {
-        Answer::Deliver => port,
-        Answer::Late => LATE,
-        Answer::Redispatch => REFUSED,
-    }
-}
 
 global_function!(
     /// See [`service::note_redirected`]. The frame comes from the host's router port on the network

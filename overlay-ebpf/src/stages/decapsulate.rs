@@ -9,12 +9,11 @@ use aya_ebpf::helpers::{
 };
 use overlay_common::capture::Place;
 use overlay_common::counters::{DropReason, Stat};
-use overlay_common::punt::Kind;
 use overlay_common::verdict::{EcnRewrite, Frame, Verdict};
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, be16};
 
 use super::balance::{self, Answered};
-use super::{Origin, capture, forward, punt, unwrap};
+use super::{Origin, capture, forward, unwrap};
 use crate::ingress;
 use crate::internal_error::internal_error;
 use crate::maps::counted;
@@ -68,8 +67,9 @@ fn deliver_in<P: Hook>(
     if entered != 0 {
         ingress::track_ingress(packet, entered, ifindex, false).result()?;
     }
-    let Answered::To(port) = balance::restore_vip(packet, answer, ifindex)? else {
-        return Ok(punt::detour(packet, Kind::ToRedispatch, ifindex));
+    let port = match balance::restore_vip(packet, answer, ifindex)? {
+        Answered::To(port) => port,
+        Answered::Done(action) => return Ok(action),
     };
     capture::goes(packet, Place::Delivered, port);
     match origin {

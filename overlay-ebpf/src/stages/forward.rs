@@ -55,8 +55,9 @@ fn from_port_in<P: Hook>(
             task,
             ..
         } => {
-            let Answered::To(port) = balance::restore_vip(packet, answer, ifindex)? else {
-                return Ok(punt::detour(packet, Kind::ToRedispatch, ifindex));
+            let port = match balance::restore_vip(packet, answer, ifindex)? {
+                Answered::To(port) => port,
+                Answered::Done(action) => return Ok(action),
             };
             capture::goes(packet, Place::Delivered, port);
             if port != ifindex {
@@ -79,10 +80,10 @@ fn from_port_in<P: Hook>(
             aliased,
         } => {
             ingress::restore_port(packet, packet.ifindex(), aliased)?;
-            if let Answered::Refused = balance::restore_vip(packet, answer, ifindex)? {
-                return Ok(punt::detour(packet, Kind::ToRedispatch, ifindex));
-            }
             packet.store(0, mac)?;
+            if let Answered::Done(action) = balance::restore_vip(packet, answer, ifindex)? {
+                return Ok(action);
+            }
             capture::goes(packet, Place::Delivered, ifindex);
             if packet.mark() == MARK_UNFILTERED {
                 // Only the host's table undoes this.

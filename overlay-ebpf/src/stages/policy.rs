@@ -22,7 +22,7 @@ use crate::atomic::exchange;
 use crate::cache::{GOLDEN, generation};
 use crate::maps::{Maps, aligned, count_drop};
 use crate::packet::Packet;
-use crate::verifier::{Admission, global_function, lent};
+use crate::verifier::{Admission, global_function, global_methods, lent};
 
 #[map]
 static OVL_FILTERS: HashMap<u32, Filter> = HashMap::pinned(4096, BPF_F_NO_PREALLOC);
@@ -112,21 +112,10 @@ impl Rules for Maps {
         Some(u64::from(low) | u64::from(high) << 32)
     }
 
-    #[inline(always)]
-    fn actions(&self, scratch: &mut Scratch) -> u32 {
-        ovl_actions(scratch)
-    }
-}
-
-/// See [`policy::actions`]. This is a global function: see
-/// [`global_function`](crate::verifier::global_function).
-// SAFETY: nothing else has this name.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn ovl_actions(scratch: *mut Scratch) -> u32 {
-    match lent(scratch) {
-        Some(scratch) => policy::actions(&Maps, &mut scratch.policy),
-        None => policy::DENY as u32,
+    global_methods! {
+        fn actions(scratch) -> u32 {
+            policy::actions(&Maps, &mut scratch.policy)
+        } else policy::DENY as u32;
     }
 }
 

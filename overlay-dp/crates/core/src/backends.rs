@@ -78,6 +78,14 @@ impl<T> BackendSet<T> {
             .collect()
     }
 
+    /// Drains the tasks that don't match, whatever their health is.
+    pub fn draining_unless(mut self, matches: impl Fn(&T) -> bool) -> BackendSet<T> {
+        for (_, health) in self.tasks.iter_mut().filter(|(task, _)| !matches(task)) {
+            *health = Health::Withdrawn.max(*health);
+        }
+        self
+    }
+
     /// Drains all other tasks, if one of those that match passes its health check.
     pub fn prefer(&mut self, is_preferred: impl Fn(&T) -> bool) {
         let passes =

@@ -92,6 +92,10 @@ pub struct Outcomes {
     pub redispatched: u64,
     /// The client was refused.
     pub refused: u64,
+    /// It was refused at a port and family that the service has never served, while it serves others.
+    pub closed: u64,
+    /// A policy has dropped them.
+    pub denied: u64,
     /// No task has answered within five seconds.
     pub unanswered: u64,
 }

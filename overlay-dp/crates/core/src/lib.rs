@@ -18,4 +18,4 @@ pub mod multicast;
 pub mod policy;
 pub mod rules;
 pub mod shell;
-mod text;
+pub mod text;

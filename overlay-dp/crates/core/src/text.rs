@@ -1,4 +1,4 @@
-//! Serde support for types that are stored and sent as their text.
+//! Text: serde support for types that are stored and sent as such, and lists in messages.
 
 /// Implements the conversions that `#[serde(try_from = "String", into = "String")]` needs, with the
 /// type's `FromStr` and `Display`.
@@ -21,3 +21,13 @@ macro_rules! string_conversions {
 }
 
 pub(crate) use string_conversions;
+
+/// Lists the first five items, and says how many more there are.
+pub fn first_few(items: impl IntoIterator<Item: std::fmt::Display>, separator: &str) -> String {
+    let mut items = items.into_iter();
+    let shown = Vec::from_iter(items.by_ref().take(5).map(|item| item.to_string())).join(separator);
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}

@@ -161,7 +161,7 @@ impl Key {
 
 /// An endpoint or VIP to which a frame is readdressed, or from which it should seem to come.
 #[repr(C, align(4))]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
     /// Its IP address.
     pub ip: Ip16,
@@ -228,7 +228,7 @@ impl Peer {
 
 /// A tracked connection.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// See [`Kind`].
     pub peer: Peer,
@@ -310,7 +310,7 @@ impl Certainty {
 /// inactive, and a RST both. Sequence numbers aren't checked. If the endpoints ignore a RST or a
 /// FIN, their next segments make the connection established again.
 #[repr(transparent)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State(u16);
 
 impl State {
@@ -318,6 +318,8 @@ impl State {
     pub const NEW: State = State(0);
     /// Both directions are active, and none is closed.
     pub const ESTABLISHED: State = State(State::ACTIVE);
+    /// A SYN and its SYN-ACK have been seen.
+    pub const ACCEPTED: State = State(State::SYN | State::ACTIVE & Direction::Reply as u16);
 
     const ACTIVE: u16 = 0b0011;
     const FIN: u16 = 0b1100;
@@ -408,10 +410,27 @@ impl State {
         self.0 & (State::SYN | State::ACTIVE) == 0 || self.0 & CLOSED == CLOSED
     }
 
-    /// Whether a SYN was seen, and its sender has not acknowledged an answer.
+    /// Whether a TCP connection is being opened, in use, or being closed. A segment that has crossed a RST
+    /// doesn't make it so.
     #[inline(always)]
-    pub const fn is_opening(self) -> bool {
-        self.0 & (State::SYN | State::ACTIVE & Direction::Original as u16) == State::SYN
+    pub const fn is_alive(self) -> bool {
+        !self.has_ended() && (self.0 & (State::SYN | State::FIN) != 0 || self.is_established())
+    }
+
+    /// Whether either side has sent a FIN.
+    #[inline(always)]
+    pub const fn has_fin(self) -> bool {
+        self.0 & State::FIN != 0
+    }
+
+    /// The state before a SYN-ACK, which may follow a refusal of the same SYN.
+    #[inline(always)]
+    pub const fn accepted(self) -> State {
+        if self.0 & (State::SYN | State::ACTIVE) == 0 {
+            State(State::SYN)
+        } else {
+            self
+        }
     }
 
     /// The same state of a UDP flow, after its task has reported a closed port.

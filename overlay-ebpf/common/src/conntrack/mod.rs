@@ -21,6 +21,8 @@ use crate::wire::{Mac, ip_eq, mac_eq};
 /// A port may hold this fraction of the table's connections in each of the three
 /// [quotas](Kind::quota). So no container can use up the table.
 pub const QUOTA_DIVISOR: u32 = 4;
+/// A router port has this many times a container's quota, because all clients of published ports share it.
+pub const ROUTER_QUOTAS: u32 = 3;
 
 /// The frame and the entry that are being worked on.
 #[derive(Default)]

@@ -18,6 +18,9 @@ pub mod tcp {
     pub const RST: u8 = 4;
     /// The acknowledgement number is valid.
     pub const ACK: u8 = 16;
+    /// With these flags, a task's host tells the client's host that a policy has dropped a SYN. The segment's
+    /// acknowledgement number is that SYN's own. No TCP and no conntrack would act on it.
+    pub const DENIAL: u8 = FIN | SYN | RST;
 }
 
 /// Next-header number of IPv6's fragment header.
@@ -172,6 +175,12 @@ impl Headers {
     #[inline(always)]
     pub const fn is_reset(&self) -> bool {
         self.has_header() && self.flow.is_tcp() && self.tcp_flags() & tcp::RST != 0
+    }
+
+    /// Whether it is a [`tcp::DENIAL`].
+    #[inline(always)]
+    pub const fn is_denial(&self) -> bool {
+        self.is_reset() && self.tcp_flags() == tcp::DENIAL
     }
 
     /// Whether it is a SYN or a SYN-ACK.

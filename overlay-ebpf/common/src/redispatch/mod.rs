@@ -1,29 +1,30 @@
-//! Sends a new connection to another task if the first one refuses it or doesn't answer.
+//! Offers a new connection to further tasks until one of them accepts it.
 //!
-//! This happens on the host that has chosen the task: the client's host for a VIP, and the contacted
-//! host for a [published port](published). That host keeps a [`Handshake`] from the SYN until a task
-//! accepts it.
+//! The host that [balances](crate::service) a connection keeps a [`Handshake`] from its SYN on.
 //!
-//! - If the task refuses, the handshake gets the [next task](tasks). The programs turn the refusal
-//!   into the saved SYN, which is then balanced like a duplicate of the client's.
-//! - If the client retransmits its SYN, the handshake gets the next task too.
+//! - If a task refuses, the programs turn its refusal into the saved SYN, for the [next task](tasks).
+//! - If the client retransmits its SYN, the next task gets that.
+//! - The first SYN-ACK wins, from whichever task. Later ones are turned into resets.
 //!
-//! Without a [`Handshake`], a connection never changes its task. Nothing is remembered from one
-//! connection to the next, so a task gets its share as soon as it listens.
+//! Only the first SYN and the deciding answer write the connection's conntrack entry. Other attempts just
+//! add an entry that leads their answers to it, so they can't undo what another CPU has decided.
 //!
 //! A UDP flow has no handshake. An ICMP error from its task marks its conntrack entry, and its next
 //! datagram goes to the next task.
 
-pub mod published;
+mod mark;
+mod outcomes;
 pub mod tasks;
 
-use crate::conntrack::{Conntrack, Peer, Scratch, State};
-use crate::layout::pod;
-use crate::outer::mix;
-use crate::service::Slots;
+pub use mark::Mark;
+pub use outcomes::{Event, RefusalKey};
+
+use crate::conntrack::{Conntrack, Direction, Peer, Scratch, State};
+use crate::layout::{FdbKey, pod};
+use crate::service::{self, Slots};
 use crate::verdict::Tables;
-use crate::wire::{Ip16, Mac, copy_mac, half, words};
-use tasks::Search;
+use crate::wire::{Ip16, Mac, copy_ip, copy_mac, half, ip_eq, mac_eq, put_half};
+use tasks::{Avoid, Head, Search, tag};
 
 /// The number of tasks that one SYN of a client is sent to, at most.
 pub const ATTEMPTS: usize = 8;
@@ -36,23 +37,30 @@ pub const TCP_HEADER_LEN: usize = 60;
 pub const TRACED_SEQUENCE: u32 = 0x4f56_5452;
 /// A SYN that follows another one sooner than this is a duplicate. No TCP retransmits that early.
 const RETRANSMISSION_MS: u32 = 200;
-/// The [`Handshake::holder`] of a handshake that is over.
-const NOBODY: u64 = 0;
+/// For how long a sticky client waits for its own task. That is three or four SYNs.
+const STICKY_PATIENCE_MS: u32 = 3500;
+/// How many tasks a handshake remembers as silent. Earlier ones may still win it.
+const SILENT_TASKS: usize = 4;
+/// The [`Handshake::winner`] while any task may win.
+pub const UNDECIDED: u64 = 0;
 
-/// A TCP connection that no task has accepted yet. Its key is that of its conntrack entry.
+/// The opening of a TCP connection. Its key is that of its conntrack entry. It is removed when it is
+/// decided, unless the client has repeated its SYN, so that more answers may follow.
 #[repr(C)]
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default, Hash)]
 pub struct Handshake {
-    /// Identifies the task whose answer counts. An answer and a retransmission may be handled at the
-    /// same time, so this only changes atomically.
-    pub holder: u64,
-    /// The task that has the SYN.
+    /// Identifies the attempt whose answer the client gets. Several CPUs may handle answers, so this only
+    /// changes atomically.
+    pub winner: u64,
+    /// The task that has got the last SYN.
     pub task: Peer,
     /// The SYN's destination and source MAC, before it was balanced.
     pub macs: [Mac; 2],
+    /// The name of the connection's list of tasks.
+    list: Ip16,
     /// The [identity](crate::layout::FdbEntry::identity) of the service.
     pub service: u32,
-    /// The SYN's [mark](published::Mark) at a published port, or 0 at a VIP.
+    /// The SYN's [`Mark`] at a published port, or 0 at a VIP.
     pub mark: u32,
     /// When the first SYN came: see [`Handshakes::now_ms`].
     pub began_ms: u32,
@@ -62,94 +70,68 @@ pub struct Handshake {
     sequence: u32,
     /// The bytes of data that the task got with the SYN. It may have acted on them.
     data_len: u32,
-    /// Identifies the first task.
+    /// The [tag] of the first task.
     first: u32,
     /// The position of the next task in this connection's order of tasks.
     cursor: u32,
-    /// Identifies the tasks that have refused since the client's last SYN. Unused places are 0.
+    /// How many further SYNs have come from the client. Those that replace a refusal are subtracted in advance.
+    repetitions: u16,
+    /// Not 0 if it has been counted as [denied](Event::Denied).
+    is_denied: u16,
+    /// The tag of the host whose task has not answered the last SYN.
+    silent_host: u32,
+    /// The tags of the tasks that have got the SYN, and haven't answered. Unused places are 0.
+    silent: [u32; SILENT_TASKS],
+    /// The same for those that have refused since the client's last SYN.
     refused: [u32; ATTEMPTS],
-    /// The first SYN's TCP header, padded with zeros. Only the programs use it.
-    pub syn: [u8; TCP_HEADER_LEN],
+    /// The first SYN's header. Only the programs use it.
+    pub syn: SavedHeader,
 }
-pod!(Handshake, 168);
+pod!(Handshake, 208);
 
-impl Default for Handshake {
-    fn default() -> Handshake {
-        Handshake {
-            holder: NOBODY,
-            task: Peer::default(),
-            macs: Default::default(),
-            service: 0,
-            mark: 0,
-            began_ms: 0,
-            sent_ms: 0,
-            sequence: 0,
-            data_len: 0,
-            first: 0,
-            cursor: 0,
-            refused: Default::default(),
-            syn: [0; TCP_HEADER_LEN],
-        }
+/// A TCP header, padded with zeros.
+#[repr(transparent)]
+#[derive(Clone, Copy, Hash)]
+pub struct SavedHeader(pub [u8; TCP_HEADER_LEN]);
+
+impl Default for SavedHeader {
+    fn default() -> SavedHeader {
+        SavedHeader([0; TCP_HEADER_LEN])
     }
 }
-
-/// What is counted for each service. A connection that is opened and has no other event within
-/// [`ANSWER_TIMEOUT_MS`] is unanswered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u32)]
-pub enum Event {
-    /// A client has sent its first SYN.
-    Opened,
-    /// The first task has accepted the connection.
-    Accepted,
-    /// Another task has accepted it.
-    Redispatched,
-    /// The client was refused.
-    Refused,
-}
-
-impl Event {
-    /// The number of events, and so of a service's counters.
-    pub const COUNT: usize = 4;
-}
-
-/// A task's TCP port at which it has refused a connection.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RefusalKey {
-    /// The VNI, in host order.
-    pub vni: u32,
-    /// The task's address.
-    pub ip: Ip16,
-    /// The port, in host order.
-    pub port: u32,
-}
-pod!(RefusalKey, 24);
 
 /// Where a client's SYN goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Syn {
-    /// No handshake has its addresses and ports.
-    Unknown,
-    /// An earlier connection's handshake has them.
-    New,
-    /// To `scratch.target`.
-    Target,
-    /// Nowhere: it has just been answered, or its task is gone and no other may have it.
-    Nowhere,
+    /// To the first task of a new connection.
+    First,
+    /// To `scratch.target`, as a further attempt.
+    Again,
+    /// To the task of the connection's entry.
+    Tracked,
+    /// Nowhere, because no task may have it.
+    NoTask,
+    /// Nowhere, because it has just been answered.
+    Late,
 }
 
-/// What happens to a frame from a task.
+/// What happens to a frame that may belong to a balanced connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Answer {
-    /// The client gets it.
+    /// It belongs to none.
+    Unrelated,
+    /// It is translated and delivered.
     Deliver,
-    /// It is dropped, because the connection has gone to another task.
-    Late,
-    /// It is a refusal, and the SYN must be sent again in its place.
+    /// It is a refusal. It is translated, and then the SYN is sent again in its place.
     Redispatch,
+    /// It is the SYN-ACK of a task that has lost, and becomes a reset for that task.
+    Reset,
+    /// It is dropped, because another task has the connection, or may still accept it.
+    Late,
+    /// It is a [denial](crate::conntrack::tcp::DENIAL), which no client gets.
+    Denial,
 }
 
 /// The table of handshakes, and what is counted about them. The default methods are those of a table
@@ -173,8 +155,8 @@ pub trait Handshakes: Tables + Slots + Sized {
     /// Adds `scratch.handshake` for `scratch.key`, or replaces an earlier connection's.
     fn add_handshake(&self, _: &Scratch) {}
 
-    /// Writes `scratch.handshake`, apart from its SYN, if the stored one still has this holder.
-    fn update_handshake(&self, _: &mut Scratch, _holder: u64) -> bool {
+    /// Writes `scratch.handshake`, apart from its SYN, if the stored one is still [`UNDECIDED`].
+    fn update_handshake(&self, _: &mut Scratch) -> bool {
         false
     }
 
@@ -192,174 +174,251 @@ pub trait Handshakes: Tables + Slots + Sized {
     /// Records whether a task has refused its last connection to a port.
     fn set_refusing(&self, _: &RefusalKey, _is_refusing: bool) {}
 
-    /// Makes the parsed frame's destination a [former neighbour](Tables::former_neighbour).
-    fn keep_neighbour(&self, _: &Scratch) {}
+    /// What [`Handshakes::set_serving`] has recorded.
+    fn is_serving(&self, _key: u64) -> bool {
+        false
+    }
+
+    /// Records whether the service or the port with this key has accepted connections.
+    fn set_serving(&self, _key: u64, _is_serving: bool) {}
 
     // The programs make each of the following a function of its own.
 
     /// Calls [`tasks::try_next`].
-    fn try_next(&self, scratch: &mut Scratch, step: u32) -> Search {
-        tasks::try_next(self, scratch, step)
+    fn try_next(&self, scratch: &mut Scratch, step: u32, avoid: Avoid) -> Search {
+        tasks::try_next(self, scratch, step, avoid)
     }
 
-    /// Calls [`repeat`].
-    fn repeat(&self, scratch: &mut Scratch) -> Syn {
-        repeat(self, scratch)
-    }
-
-    /// Calls [`begin`].
-    fn begin(&self, scratch: &mut Scratch, service: u32, mark: u32) {
-        begin(self, scratch, service, mark);
+    /// Calls [`dispatch`].
+    fn dispatch(&self, scratch: &mut Scratch, mark: u32, has_entry: bool) -> Syn {
+        dispatch(self, scratch, mark, has_entry)
     }
 
     /// Calls [`settle`].
-    fn settle(&self, scratch: &mut Scratch) -> Answer {
-        settle(self, scratch)
+    fn settle(&self, scratch: &mut Scratch, is_current: bool) -> Answer {
+        settle(self, scratch, is_current)
     }
 
-    /// Calls [`service::pick`](crate::service::pick).
-    fn pick(&self, scratch: &mut Scratch, has_entry: bool) -> bool {
-        crate::service::pick(self, scratch, has_entry)
+    /// Calls [`service::has_task`].
+    fn has_task(&self, scratch: &mut Scratch, mark: u32, may_wait: bool) -> bool {
+        service::has_task(self, scratch, mark, may_wait)
+    }
+
+    /// Calls [`service::pick`].
+    fn pick(&self, scratch: &mut Scratch, mark: u32, is_new: bool) -> bool {
+        service::pick(self, scratch, mark, is_new)
     }
 }
 
-/// Begins the handshake for `scratch.key`. The parsed SYN goes to `scratch.target`, and the caller has
-/// copied its header.
+/// Decides where the parsed SYN goes. `has_entry` says that `scratch.entry` is the one for `scratch.key`.
 #[inline(always)]
-pub fn begin<T: Handshakes>(tables: &T, scratch: &mut Scratch, service: u32, mark: u32) {
-    let Scratch {
-        handshake,
-        packet,
-        target,
-        macs,
-        ..
-    } = scratch;
-    handshake.reset(target, mark);
-    copy_mac(&mut handshake.macs[0], &macs[0]);
-    copy_mac(&mut handshake.macs[1], &macs[1]);
-    handshake.first = tag(&target.ip);
-    handshake.holder = handshake.first.into();
-    handshake.service = service;
-    handshake.began_ms = tables.now_ms();
-    handshake.sent_ms = handshake.began_ms;
-    handshake.sequence = packet.tcp_sequence();
-    handshake.data_len = packet.tcp_data_len();
-    tables.add_handshake(scratch);
-    // The agent subtracts the handshakes that it finds from this counter, so they are added first.
-    tables.count_event(service, Event::Opened);
-}
-
-/// Chooses the task for the parsed SYN, if it repeats that of the handshake for `scratch.key`.
-#[inline(always)]
-pub fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
-    if !tables.find_handshake(scratch) {
-        return Syn::Unknown;
+pub fn dispatch<T: Handshakes>(
+    tables: &T,
+    scratch: &mut Scratch,
+    mark: u32,
+    has_entry: bool,
+) -> Syn {
+    let has_handshake = tables.find_handshake(scratch);
+    let is_waiting = has_entry && has_handshake && scratch.entry.state.is_syn_sent();
+    // The SYN may be late or forged. Only the connection's task can tell, as it would without a balancer.
+    if has_entry
+        && !is_waiting
+        && scratch.entry.state.is_alive()
+        && tables.has_task(scratch, mark, false)
+    {
+        if scratch.entry.state.has_fin() {
+            // More likely, this is the next connection: two FINs on two CPUs may overwrite each other's record.
+            tasks::begin_search(tables, scratch, mark);
+            scratch.target.set(&scratch.entry.peer);
+            begin(tables, scratch);
+            scratch.entry.state = State::NEW;
+        }
+        return Syn::Tracked;
     }
-    if scratch.handshake.sequence != scratch.packet.tcp_sequence() {
-        return Syn::New;
-    }
-    let handshake = &mut scratch.handshake;
-    let (holder, vni) = (handshake.holder, scratch.key.flow.vni);
-    let is_there = tasks::is_reachable(tables, vni, &handshake.task, handshake.service);
-    let is_overdue = tables.now_ms().wrapping_sub(handshake.sent_ms) >= RETRANSMISSION_MS;
-    let may_move = holder != NOBODY && handshake.data_len == 0;
-    if may_move && (!is_there || (is_overdue && tables.may_redispatch())) {
-        // Those that have refused may be listening by now.
-        handshake.forget_refusals();
-        if tasks::find_next(tables, scratch) {
-            // If an answer has won, the client gets that.
-            return match pass_on(tables, scratch, holder) {
-                true => Syn::Target,
-                false => Syn::Nowhere,
-            };
+    if has_handshake && scratch.handshake.sequence == scratch.packet.tcp_sequence() {
+        if scratch.handshake.winner == UNDECIDED {
+            return repeat(tables, scratch);
+        } else if is_waiting {
+            return Syn::Late;
         }
     }
-    let Scratch {
-        handshake,
-        target,
-        packet,
-        ..
-    } = scratch;
-    target.set(&handshake.task);
-    if handshake.data_len < packet.tcp_data_len() {
-        handshake.data_len = packet.tcp_data_len();
-        tables.update_handshake(scratch, holder);
-    }
-    match is_there {
-        true => Syn::Target,
-        false => Syn::Nowhere,
+    Syn::First
+}
+
+/// Begins the handshake of the parsed SYN, whose header the caller has copied. Its task is `scratch.target`.
+#[inline(always)]
+pub fn begin<T: Handshakes>(tables: &T, scratch: &mut Scratch) {
+    let handshake = &mut scratch.handshake;
+    handshake.first = tag(&scratch.target.ip);
+    handshake.began_ms = tables.now_ms();
+    handshake.sequence = scratch.packet.tcp_sequence();
+    offer(tables, scratch);
+    // Without room for its list in the map, a VIP has no other tasks to try.
+    if scratch.handshake.service != 0 {
+        tables.add_handshake(scratch);
+        // The agent subtracts the handshakes that it finds from this counter, so they are added first.
+        tables.count_event(scratch.handshake.service, Event::Opened);
     }
 }
 
-/// Decides about the parsed frame from the task at `scratch.target.ip`, for the connection with
-/// `scratch.key`. If that is UDP, its entry must be in `scratch.entry`.
+/// Chooses the task for the parsed SYN, which repeats that of `scratch.handshake`.
 #[inline(always)]
-pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
-    if scratch.flow.is_tcp() {
-        return tables.settle(scratch);
+fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
+    let (handshake, vni, now) = (&mut scratch.handshake, scratch.flow.vni, tables.now_ms());
+    let is_there = tasks::is_task(tables, vni, &handshake.task, handshake.service, false);
+    let is_overdue = now.wrapping_sub(handshake.sent_ms) >= RETRANSMISSION_MS;
+    let is_patient = now.wrapping_sub(handshake.began_ms) < STICKY_PATIENCE_MS
+        && Head::find(tables, vni, &handshake.list).is_some_and(|head| head.is_sticky);
+    handshake.repetitions = handshake.repetitions.wrapping_add(1);
+    let gives_up = !is_there || (is_overdue && !is_patient && tables.may_redispatch());
+    let mut is_moved = false;
+    if gives_up && handshake.data_len == 0 {
+        // Those that have refused may be listening by now.
+        clear(&mut handshake.refused);
+        handshake.silent_host = tasks::host_of(tables, vni, &handshake.task);
+        is_moved = tasks::find_next(tables, scratch, Avoid::SilentHost, Avoid::LastTask);
     }
-    if scratch.is_icmp_refusal() && tables.may_redispatch() {
+    if is_moved {
+        offer(tables, scratch);
+    } else if is_there {
+        let handshake = &mut scratch.handshake;
+        scratch.target.set(&handshake.task);
+        handshake.data_len = handshake.data_len.max(scratch.packet.tcp_data_len());
+    } else {
+        return Syn::NoTask;
+    }
+    match tables.update_handshake(scratch) {
+        true => Syn::Again,
+        false => Syn::Late,
+    }
+}
+
+/// Decides about the parsed frame from a task, for the connection with `scratch.key`. `is_current` says that
+/// the sender is the task of that connection's entry. If there is an entry, it is in `scratch.entry`.
+#[inline(always)]
+pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch, is_current: bool) -> Answer {
+    let (table, packet) = (tables.conntrack(), &scratch.packet);
+    let is_refusal = packet.is_reset() || scratch.is_icmp_refusal();
+    if scratch.flow.is_tcp() && (is_refusal || packet.is_syn_ack()) {
+        let answer = tables.settle(scratch, is_current);
+        if answer == Answer::Deliver {
+            table.store(scratch);
+            // Until the entry is written, the handshake keeps SYNs from changing it.
+            if scratch.handshake.repetitions == 0 || !scratch.entry.state.is_alive() {
+                tables.remove_handshake(scratch);
+            }
+        }
+        if answer != Answer::Unrelated {
+            return answer;
+        }
+    }
+    if !is_current {
+        return Answer::Unrelated;
+    }
+    if scratch.packet.is_syn_ack() {
+        scratch.entry.state = scratch.entry.state.accepted();
+    } else if is_refusal && !scratch.flow.is_tcp() && tables.may_redispatch() {
         scratch.entry.state = scratch.entry.state.refused();
-        tables.conntrack().store(scratch);
+        table.store(scratch);
     }
+    scratch.update(table, Direction::Reply);
     Answer::Deliver
 }
 
-/// The part of [`observe`] for TCP.
+/// The part of [`observe`] for what may answer a SYN. With [`Answer::Deliver`], the caller must store `scratch.entry`.
 #[inline(always)]
-pub fn settle<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
-    let is_accepted = scratch.packet.is_syn_ack();
-    let is_answer = is_accepted || scratch.packet.is_reset() || scratch.is_icmp_refusal();
-    if !is_answer || !tables.find_handshake(scratch) {
-        return Answer::Deliver;
-    }
-    let Scratch {
-        handshake,
-        packet,
-        target,
-        key,
-        ..
-    } = scratch;
-    let acknowledged = packet
-        .tcp_acknowledgement()
-        .wrapping_sub(handshake.sequence);
-    if !packet.is_error() && acknowledged.wrapping_sub(1) > handshake.data_len {
-        return Answer::Deliver;
-    }
-    let sender = tag(&target.ip);
-    if handshake.holder != u64::from(sender) {
-        return late_unless_holder(scratch, sender);
-    }
-    let refusal = RefusalKey {
-        vni: key.flow.vni,
-        ip: target.ip,
-        port: u16::from_be(half(&key.flow.ports, 2)).into(),
-    };
-    tables.set_refusing(&refusal, !is_accepted);
-    let mut event = match handshake.first == sender {
-        true => Event::Accepted,
-        false => Event::Redispatched,
-    };
-    if !is_accepted {
-        event = Event::Refused;
-        let has_attempts = handshake.add_refusal(sender);
-        if has_attempts && tables.may_redispatch() && tasks::find_next(tables, scratch) {
-            return match pass_on(tables, scratch, sender.into()) {
-                true => Answer::Redispatch,
-                false => Answer::Late,
-            };
+pub fn settle<T: Handshakes>(tables: &T, scratch: &mut Scratch, is_current: bool) -> Answer {
+    let has_handshake = tables.find_handshake(scratch) && answers_syn(scratch);
+    if scratch.packet.is_denial() {
+        if has_handshake {
+            count_denial(tables, scratch);
         }
+        return Answer::Denial;
     }
-    scratch.handshake.holder = NOBODY;
-    if !tables.update_handshake(scratch, sender.into()) {
-        // Another CPU has changed the handshake. The client's next SYN gets another answer.
+    let (is_accepted, attempt) = (scratch.packet.is_syn_ack(), target_sender(scratch));
+    let is_balanced =
+        has_handshake || (is_current && !ip_eq(&scratch.flow.src, &scratch.key.flow.dst));
+    if is_accepted && is_balanced && !is_of_service(tables, scratch, has_handshake) {
+        return Answer::Reset;
+    } else if !has_handshake {
+        return Answer::Unrelated;
+    }
+    let (handshake, state) = (&scratch.handshake, scratch.entry.state);
+    if handshake.winner != UNDECIDED || (state.is_alive() && !state.is_syn_sent()) {
+        let has_won = handshake.winner == attempt;
+        return match (is_current, is_accepted) {
+            // A refusal of an earlier SYN has no sequence number. It must not end the connection.
+            (true, false) if scratch.packet.tcp_sequence() == 0 => Answer::Deliver,
+            (true, _) if has_won || handshake.winner == UNDECIDED => Answer::Unrelated,
+            (_, true) if !has_won => Answer::Reset,
+            _ => Answer::Late,
+        };
+    }
+    let event = outcomes::record(tables, scratch, is_accepted);
+    copy_mac(&mut scratch.entry.vip_mac, &scratch.handshake.macs[0]);
+    scratch.entry.peer.set(&scratch.target);
+    if !is_accepted && let Some(answer) = go_on(tables, scratch) {
+        return answer;
+    }
+    scratch.handshake.winner = attempt;
+    if !tables.update_handshake(scratch) {
+        // Another CPU has decided. If this task repeats its SYN-ACK, it gets its reset.
         return Answer::Late;
     }
-    if tables.now_ms().wrapping_sub(scratch.handshake.began_ms) < ANSWER_TIMEOUT_MS {
-        tables.count_event(scratch.handshake.service, event);
-    }
-    tables.remove_handshake(scratch);
+    outcomes::count(tables, scratch, event);
+    scratch.entry.state = match is_accepted {
+        true => State::ACCEPTED,
+        false => State::NEW,
+    };
+    scratch.entry.last_seen = tables.conntrack().now();
     Answer::Deliver
+}
+
+/// Whether `scratch.target` is a task of the connection's service. Another service may have got its address
+/// while the SYN was under way.
+#[inline(always)]
+fn is_of_service<T: Handshakes>(tables: &T, scratch: &Scratch, has_handshake: bool) -> bool {
+    let vni = scratch.flow.vni;
+    let service = match has_handshake {
+        true => scratch.handshake.service,
+        false => tables
+            .sender(&FdbKey::new(vni, scratch.entry.vip_mac))
+            .map_or(0, |vip| vip.identity()),
+    };
+    tasks::is_task(tables, vni, &scratch.target, service, true)
+}
+
+/// Records that `scratch.target` has refused. Returns `None` if the client must get that refusal.
+#[inline(always)]
+fn go_on<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Option<Answer> {
+    let (handshake, sender) = (&mut scratch.handshake, tag(&scratch.target.ip));
+    if !remove(&mut handshake.silent, sender) {
+        return Some(Answer::Late);
+    }
+    push(&mut handshake.refused, sender);
+    let may_move = sender == tag(&handshake.task.ip)
+        && handshake.refused[ATTEMPTS - 1] == 0
+        && tables.may_redispatch();
+    let mut answer = Answer::Late;
+    if may_move && tasks::find_next(tables, scratch, Avoid::Client, Avoid::SilentTasks) {
+        offer(tables, scratch);
+        scratch.handshake.repetitions = scratch.handshake.repetitions.wrapping_sub(1);
+        answer = Answer::Redispatch;
+    } else if scratch.handshake.silent.iter().all(|task| *task == 0) {
+        return None;
+    }
+    let is_undecided = tables.update_handshake(scratch);
+    Some(if is_undecided { answer } else { Answer::Late })
+}
+
+/// Counts `scratch.handshake` as denied. It goes on, because other tasks may have other policies.
+#[inline(always)]
+pub fn count_denial<T: Handshakes>(tables: &T, scratch: &mut Scratch) {
+    if scratch.handshake.winner == UNDECIDED {
+        outcomes::count(tables, scratch, Event::Denied);
+        scratch.handshake.is_denied = 1;
+        tables.update_handshake(scratch);
+    }
 }
 
 /// Chooses the next task for the parsed datagram, whose flow has [been refused](State::is_refused).
@@ -369,83 +428,75 @@ pub fn settle<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Answer {
 /// which the flow begins there.
 #[inline(always)]
 pub fn move_flow<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> State {
-    scratch.handshake.reset(&scratch.entry.peer, mark);
+    tasks::begin_search(tables, scratch, mark);
+    scratch.target.set(&scratch.entry.peer);
     scratch.handshake.cursor = scratch.entry.state.moves();
-    if !tasks::find_next(tables, scratch) {
-        scratch.target.set(&scratch.entry.peer);
-    }
+    tasks::replace_target(tables, scratch);
     State::moved(scratch.handshake.cursor)
 }
 
-/// Gives the handshake to `scratch.target`. Fails if `holder` has lost it meanwhile.
+/// Records in `scratch.handshake` that `scratch.target` gets the SYN.
 #[inline(always)]
-fn pass_on<T: Handshakes>(tables: &T, scratch: &mut Scratch, holder: u64) -> bool {
-    let Scratch {
-        handshake,
-        target,
-        packet,
-        ..
-    } = scratch;
-    handshake.task.set(target);
-    handshake.holder = tag(&target.ip).into();
+fn offer<T: Handshakes>(tables: &T, scratch: &mut Scratch) {
+    let (handshake, task) = (&mut scratch.handshake, tag(&scratch.target.ip));
+    handshake.task.set(&scratch.target);
+    remove(&mut handshake.silent, task);
+    push(&mut handshake.silent, task);
     handshake.sent_ms = tables.now_ms();
     // The saved SYN has no data.
-    handshake.data_len = match packet.is_syn() {
-        true => packet.tcp_data_len(),
+    handshake.data_len = match scratch.packet.is_syn() {
+        true => scratch.packet.tcp_data_len(),
         false => 0,
     };
-    tables.update_handshake(scratch, holder)
 }
 
-/// The decision about an answer that isn't the holder's. If the handshake is over, it may be a second
-/// answer of the task that has ended it.
+/// Whether the parsed frame is about the SYN of `scratch.handshake`.
 #[inline(always)]
-fn late_unless_holder(Scratch { handshake, .. }: &Scratch, sender: u32) -> Answer {
-    match tag(&handshake.task.ip) == sender {
-        true => Answer::Deliver,
-        false => Answer::Late,
-    }
+fn answers_syn(scratch: &Scratch) -> bool {
+    let (handshake, packet) = (&scratch.handshake, &scratch.packet);
+    let next = packet.tcp_acknowledgement();
+    let acknowledged = next.wrapping_sub(handshake.sequence);
+    packet.is_error()
+        || acknowledged.wrapping_sub(u32::from(!packet.is_denial())) <= handshake.data_len
 }
 
-impl Handshake {
-    /// Starts the search for other tasks than `task`.
-    #[inline(always)]
-    fn reset(&mut self, task: &Peer, mark: u32) {
-        self.task.set(task);
-        (self.mark, self.cursor) = (mark, 0);
-        self.forget_refusals();
-    }
+/// Makes the sender of the parsed reply the target. Returns what identifies its attempt.
+#[inline(always)]
+fn target_sender(scratch: &mut Scratch) -> u64 {
+    let (target, sender) = (&mut scratch.target, &scratch.macs[1]);
+    // A task's own connection keeps its port.
+    let port = match mac_eq(sender, &scratch.handshake.macs[1]) {
+        true => 0,
+        false => half(&scratch.flow.ports, 2),
+    };
+    copy_ip(&mut target.ip, &scratch.flow.src);
+    copy_mac(&mut target.mac, sender);
+    put_half(&mut target.port, 0, port);
+    u64::from(tag(&target.ip)) << 32 | u64::from(port)
+}
 
-    #[inline(always)]
-    fn forget_refusals(&mut self) {
-        // The compiler would call a function that clears single bytes.
-        let none = core::hint::black_box(0);
-        for index in 0..ATTEMPTS {
-            self.refused[index] = none;
+// Without `black_box`, the compiler would call functions that move single bytes.
+
+#[inline(always)]
+fn clear<const N: usize>(tags: &mut [u32; N]) {
+    tags.iter_mut()
+        .for_each(|place| *place = core::hint::black_box(0));
+}
+
+/// Adds a tag at the front. Without an unused place, the last one is dropped.
+#[inline(always)]
+fn push<const N: usize>(tags: &mut [u32; N], mut tag: u32) {
+    for place in tags {
+        tag = core::mem::replace(place, core::hint::black_box(tag));
+        if tag == 0 {
+            break;
         }
     }
-
-    /// Returns whether another task may be tried.
-    #[inline(always)]
-    fn add_refusal(&mut self, task: u32) -> bool {
-        let mut moved = task;
-        for place in &mut self.refused {
-            moved = core::mem::replace(place, core::hint::black_box(moved));
-        }
-        self.refused[ATTEMPTS - 1] == 0
-    }
-
-    /// Whether a task has the SYN, or has refused it.
-    #[inline(always)]
-    fn has_tried(&self, ip: &Ip16) -> bool {
-        let task = tag(ip);
-        task == tag(&self.task.ip) || self.refused.contains(&task)
-    }
 }
 
-/// Identifies a task by its address. It is never 0.
+/// Returns whether the tag was there.
 #[inline(always)]
-fn tag(ip: &Ip16) -> u32 {
-    let [a, b, c, d] = words(ip);
-    mix(a ^ b ^ c, d) | 1
+fn remove<const N: usize>(tags: &mut [u32; N], tag: u32) -> bool {
+    let place = tags.iter_mut().find(|place| **place == tag);
+    place.map(|place| *place = 0).is_some()
 }

@@ -161,11 +161,6 @@ pub trait Tables: Rules {
     }
     /// The MAC of an IP address.
     fn neighbour(&self, key: &NeighbourKey) -> Option<&NeighbourEntry>;
-    /// The MAC that an address had when a connection to it was [moved](crate::redispatch::published). The
-    /// host goes on sending to that address after its task is gone. Only the programs have these.
-    fn former_neighbour(&self, _: &NeighbourKey) -> Option<&NeighbourEntry> {
-        None
-    }
     /// How to reach a VTEP.
     fn vtep(&self, ip: &Ip16) -> Option<&VtepEntry>;
 
@@ -253,7 +248,8 @@ pub enum Verdict<'t> {
         /// The VNI if policies apply to the port's endpoint, else 0: see [`Verdict::policed`].
         policed: u32,
     },
-    /// It is addressed to a VIP. Readdress it to a backend, and decide again.
+    /// It is addressed to a VIP, or from the router port to the gateway. Readdress it to a backend, and
+    /// decide again.
     Balance {
         /// The VNI of its network.
         vni: u32,
@@ -308,10 +304,10 @@ pub enum Verdict<'t> {
         /// The container's port.
         ifindex: u32,
     },
-    /// It is a task's refusal, after the punt link's headers. Turn it into the client's SYN, and send that
-    /// to the [next task](crate::redispatch).
+    /// It is part of a [handshake](crate::redispatch), after the punt link's headers. Turn a task's refusal into
+    /// the client's SYN, a SYN-ACK into a reset, and a SYN into its denial.
     Redispatch {
-        /// The client's port, or the router's.
+        /// The port that it was for.
         ifindex: u32,
     },
     /// It is a SYN, after the punt link's headers, for a task that has no listener in its namespace. Give

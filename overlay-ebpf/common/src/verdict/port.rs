@@ -5,8 +5,7 @@ use super::router::Leaving;
 use super::{Eth, Frame, Tables, Verdict, admitted, flow_hash, refuse_loopback, wire_len};
 use crate::counters::DropReason;
 use crate::layout::{
-    FdbKey, NeighbourEntry, NeighbourKey, PORT_BACKEND, PORT_POLICED, PORT_REDIRECTS, PORT_ROUTER,
-    PortEntry,
+    FdbKey, NeighbourKey, PORT_BACKEND, PORT_POLICED, PORT_REDIRECTS, PORT_ROUTER, PortEntry,
 };
 use crate::outer::{Meta, mix};
 use crate::punt::Reason;
@@ -146,7 +145,7 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
             if icmp_type == ICMPV6_NS {
                 let key = NeighbourKey::new(self.entry.vni, target);
                 if own
-                    && let Some(known) = self.neighbour(&key)
+                    && let Some(known) = self.tables.neighbour(&key)
                     // A host that asks for its own address checks that nobody else has it.
                     && !mac_eq(&known.mac, &self.entry.mac)
                     && neighbour::nd_answerable(self.frame)
@@ -192,7 +191,7 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
             let key = NeighbourKey::new(self.entry.vni, map_v4(arp.target_ip));
             // A host that asks for its own address announces it, or checks that nobody else has
             // it.
-            if let Some(known) = self.neighbour(&key)
+            if let Some(known) = self.tables.neighbour(&key)
                 && !mac_eq(&known.mac, &self.entry.mac)
             {
                 return Ok(act(Verdict::ArpReply { mac: known.mac }));
@@ -248,7 +247,11 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
         };
         if let Some(ifindex) = entry.port() {
             if ifindex == self.ifindex {
-                return Err(DropReason::Hairpin);
+                // The gateway stands for the services that have published ports, but no VIP.
+                return match entry.is_gateway() {
+                    true => Ok(act(Verdict::Balance { vni })),
+                    false => Err(DropReason::Hairpin),
+                };
             }
             if entry.is_gateway() {
                 return Ok(act(Verdict::Leave(Leaving {
@@ -306,15 +309,6 @@ impl<'t, F: Frame, T: Tables> Port<'_, 't, F, T> {
             seal: self.entry.seals_to(vtep),
             task: if entry.is_backend() { vni } else { 0 },
         }))
-    }
-
-    /// The MAC with which to answer a request for an address.
-    #[inline(always)]
-    fn neighbour(&self, key: &NeighbourKey) -> Option<&'t NeighbourEntry> {
-        match self.tables.neighbour(key) {
-            None if self.is_router() => self.tables.former_neighbour(key),
-            known => known,
-        }
     }
 
     /// The VNI if this frame may be a reply to one that was sent to a VIP, or that the host has

@@ -144,10 +144,7 @@ where
             aliased,
         }));
     }
-    // The frame is still parsed. Most replies to published ports need no further look.
-    let may_be_answer = entry.flags & PORT_BACKEND != 0
-        && (tables.conntrack().tracks_direct(router)
-            || tables.with_scratch(|scratch| scratch.packet.is_routine()) == Some(false));
+    let may_be_answer = entry.flags & PORT_BACKEND != 0 && tables.conntrack().tracks_direct(router);
     Ok(act(Verdict::Route {
         ifindex: router,
         mac: network.router,

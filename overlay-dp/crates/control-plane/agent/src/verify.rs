@@ -35,7 +35,7 @@ pub struct Snapshot {
     config: ExpectedConfig,
     groups: Option<Arc<[MdbEntry]>>,
     data_port: Option<String>,
-    firewall: BoxFuture<'static, Vec<String>>,
+    firewall: BoxFuture<'static, Vec<(Code, String)>>,
     sandboxes: Box<dyn Fn(&mut Report) + Send>,
 }
 
@@ -115,8 +115,8 @@ impl Snapshot {
             let problem = "the interface that holds the data port is down";
             report.add(Code::OwnInterface, name, problem);
         }
-        for problem in self.firewall.await {
-            report.push(Finding::new(Code::Firewall, "ways out", problem).about(cluster.me().id));
+        for (code, problem) in self.firewall.await {
+            report.push(Finding::new(code, "ways out", problem).about(cluster.me().id));
         }
         (self.sandboxes)(&mut report);
         Ok(Checked { report, damage })

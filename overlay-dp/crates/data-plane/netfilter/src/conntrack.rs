@@ -13,6 +13,7 @@ use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
 use crate::socket::{Socket, if_found, nested, parse};
 
 const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
@@ -148,8 +149,12 @@ fn comparing(tuple: Tuple, fields: u32) -> Vec<DefaultNla> {
     vec![nested(CTA_TUPLE_ORIG, &tuple), nested(CTA_FILTER, &flags)]
 }
 
+/// Whether an attribute identifies an entry, so that a later one from the same port isn't deleted in its place.
+/// The id is a hash of the original tuple and of the entry's memory, which a successor often gets. So the
+/// lookup is by the reply tuple, which differs if the successor leads elsewhere.
 fn is_key(attribute: &ConntrackAttribute) -> bool {
-    matches!(attribute, ConntrackAttribute::CtaTupleOrig(_)) || attribute.kind() == CTA_ZONE
+    matches!(attribute, ConntrackAttribute::CtaTupleReply(_))
+        || [CTA_ID, CTA_ZONE].contains(&attribute.kind())
 }
 
 fn flow(attributes: &[ConntrackAttribute]) -> Option<Flow> {

@@ -84,7 +84,7 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// The backends of each of these ports, in the same order on all hosts.
     pub backends: Vec<Vec<Backend>>,
-    /// The tasks that may get a connection to these ports in place of another.
+    /// The tasks that get new connections to these ports.
     pub ready: ReadyTasks,
     /// Its network's gateways, which show the address families to publish in.
     pub gateways: Vec<IpAddr>,
@@ -112,6 +112,8 @@ pub struct Vip {
 pub struct Backend {
     /// The address under which the host reaches the container.
     pub ip: IpAddr,
+    /// What the host translates to: a container's own address, or one that stands for a task's service.
+    pub via: IpAddr,
     /// The container's port, or the first of its range. A service's tasks may differ during an update.
     pub port: u16,
     /// Whether it keeps the connections that it has, but gets no new ones.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use overlay_core::backends::{BackendSet, State};
-use overlay_core::model::{Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
-use overlay_dataplane::tables::{PortTask, PortTasks, PublishedAt};
+use overlay_core::model::{Network, Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
+use overlay_dataplane::tables::{PortTasks, PublishedAt};
 
 use super::{Backend, Inputs};
 use crate::local::{ContainerPort, Lookup};
@@ -39,6 +39,8 @@ struct Tasks<'a> {
     all: BackendSet<IpAddr>,
     specs: BTreeMap<IpAddr, Arc<TaskSpec>>,
     preferred: BTreeSet<IpAddr>,
+    /// See [`service_addresses`].
+    addresses: Vec<IpAddr>,
     aliases: &'a [SubnetAlias],
     router: Option<&'a ContainerPort>,
 }
@@ -98,28 +100,26 @@ impl Inputs<'_> {
 
     /// The ports of the tasks in a network, if they have any and this host has a router there.
     pub(super) fn task_ports(&self, vni: Vni) -> Option<TaskPorts> {
-        self.state
+        let network = self
+            .state
             .network(vni)
             .filter(|network| network.is_swarm())?;
         let aliases = self.local.router(vni).and(self.route_to(vni))?;
-        let (tasks, mut all) = ((self.task_specs)(vni, None), TaskPorts::new());
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for ((ip, spec), _) in tasks
-                .states(protocol)
-                .filter(|(_, state)| *state != State::Gone)
-            {
-                let ip = SubnetAlias::apply(aliases, *ip);
-                let ports = spec.ports.iter().filter(|own| own.protocol == protocol);
-                all.extend(ports.map(|own| {
-                    (
-                        *own,
-                        Backend {
-                            ip,
-                            port: own.port,
-                            draining: true,
-                        },
-                    )
-                }));
+        let vips = (self.swarm_vips)(vni).into_iter();
+        let vips = BTreeSet::from_iter(vips.map(|(_, service, vip)| (Some(service), Some(vip))));
+        let mut all = TaskPorts::new();
+        for (service, vip) in vips.into_iter().chain([(None, None)]) {
+            let addresses = service_addresses(network, vip.and_then(|vip| network.offset_of(vip)));
+            let tasks = (self.task_specs)(vni, service.as_deref());
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                for ((ip, spec), _) in tasks
+                    .states(protocol)
+                    .filter(|(_, state)| *state != State::Gone)
+                {
+                    let ports = spec.ports.iter().filter(|own| own.protocol == protocol);
+                    let backend = |port| backend((*ip, port), &addresses, aliases, State::Draining);
+                    all.extend(ports.filter_map(|own| Some((*own, backend(own.port)?))));
+                }
             }
         }
         (!all.is_empty()).then_some(all)
@@ -158,8 +158,17 @@ impl Inputs<'_> {
         let specs = (self.task_specs)(vni, Some(&service.name));
         let here = self.local.find(&Lookup::tasks(vni, &service.name));
         let preferred = here.filter(|_| service.balancing.prefer_local);
+        let network = self.state.network(vni)?;
+        let of_swarm = service
+            .swarm
+            .as_ref()
+            .and_then(|swarm| network.offset_of(*swarm.vips.get(&vni)?));
+        let vip = service
+            .vip
+            .or(of_swarm.filter(|offset| self.state.is_usable(vni, *offset)));
         Some(Tasks {
             vni,
+            addresses: service_addresses(network, vip),
             aliases: self.route_to(vni)?,
             router: self.local.router(vni),
             all: (self.backends)(vni, &service.name),
@@ -175,41 +184,48 @@ impl Inputs<'_> {
 impl Tasks<'_> {
     /// The tasks that have a port, each with its target. Those without a spec have their service's current ports.
     fn targets(&self, port: &ServicePort, is_removed: bool) -> BackendSet<(IpAddr, u16)> {
-        self.all.filter_map(|ip| match self.specs.get(ip) {
+        let all = self.all.filter_map(|ip| match self.specs.get(ip) {
             Some(spec) => Some((*ip, spec.target_of(port)?)),
             None => (!is_removed).then_some((*ip, port.port)),
-        })
+        });
+        if port.host_ports().last == port.host_port {
+            return all;
+        }
+        // The programs can't tell which of a range's targets a packet has been translated to.
+        let mut counts = BTreeMap::<u16, usize>::new();
+        all.ready()
+            .for_each(|(_, target)| *counts.entry(*target).or_default() += 1);
+        let commonest = counts
+            .iter()
+            .max_by_key(|(_, count)| **count)
+            .map(|(target, _)| *target);
+        all.draining_unless(|(_, target)| Some(*target) == commonest)
     }
 
-    /// The tasks that may get a connection to a port which another one has failed.
+    /// The tasks that get new connections to a port.
     fn ready(&self, port: &ServicePort, is_removed: bool, is_sticky: bool) -> ReadyTasks {
         let mut targets = self.targets(port, is_removed);
         let all = BTreeSet::from_iter(targets.ready().copied());
         targets.prefer(|(ip, _)| self.preferred.contains(ip));
         let preferred = BTreeSet::from_iter(targets.ready().copied());
-        let is_range = port.host_ports().last != port.host_port;
-        // The programs can't tell which port of a range a target stands for.
-        let differ = || BTreeSet::from_iter(all.iter().map(|(_, target)| target)).len() > 1;
-        let stands_in = !is_range || !differ();
         let mut lists = ReadyTasks::new();
-        for task @ (ip, target) in all.iter().copied() {
+        for task @ (ip, target) in all {
             let at = PublishedAt {
                 protocol: port.protocol,
                 host_port: port.host_port,
+                target: if port.host_ports().last == port.host_port {
+                    target
+                } else {
+                    0
+                },
                 is_ipv6: ip.is_ipv6(),
             };
-            let tasks = Vec::new();
-            let list = lists
-                .entry((self.vni, at))
-                .or_insert(PortTasks { is_sticky, tasks });
-            list.tasks.extend(stands_in.then_some(PortTask {
-                is_standby: !preferred.contains(&task),
-                ip,
-                port: (!is_range).then_some(target),
-            }));
-        }
-        for list in lists.values_mut() {
-            list.tasks.sort_unstable();
+            let list = lists.entry((self.vni, at)).or_default();
+            list.is_sticky = is_sticky;
+            match preferred.contains(&task) {
+                true => list.preferred.push(ip),
+                false => list.standby.push(ip),
+            }
         }
         lists
     }
@@ -228,13 +244,33 @@ impl Tasks<'_> {
                     .router
                     .is_none_or(|router| router.routes_family_of(*ip))
         });
-        let backends = all.into_iter().map(|(&(ip, port), state)| Backend {
-            ip: SubnetAlias::apply(self.aliases, ip),
-            port,
-            draining: state == State::Draining,
-        });
-        backends.collect()
+        let backend = |(task, state): (&_, _)| backend(*task, &self.addresses, self.aliases, state);
+        all.into_iter().filter_map(backend).collect()
     }
+}
+
+/// The addresses that stand for a service in the host's rules and conntrack: its VIP, or else the gateway's.
+fn service_addresses(network: &Network, vip: Option<u32>) -> Vec<IpAddr> {
+    let vips = vip
+        .into_iter()
+        .flat_map(|offset| network.address_at(offset));
+    vips.chain(network.gateways()).collect()
+}
+
+/// A task with its target, behind the first of its service's `addresses` that has its family.
+fn backend(
+    (ip, port): (IpAddr, u16),
+    addresses: &[IpAddr],
+    aliases: &[SubnetAlias],
+    state: State,
+) -> Option<Backend> {
+    let via = addresses.iter().find(|via| via.is_ipv6() == ip.is_ipv6())?;
+    Some(Backend {
+        ip: SubnetAlias::apply(aliases, ip),
+        via: SubnetAlias::apply(aliases, *via),
+        port,
+        draining: state == State::Draining,
+    })
 }
 
 fn backends_of(networks: &[Tasks<'_>], port: &ServicePort, is_removed: bool) -> Vec<Backend> {

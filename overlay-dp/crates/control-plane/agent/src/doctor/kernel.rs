@@ -14,7 +14,7 @@ use overlay_dataplane::{PuntSocket, load_programs};
 use overlay_gso::socket::PacketSocket;
 use overlay_host::{Netlink, Netns, with_temporary_mount};
 use overlay_netfilter::conntrack::{self, Filter};
-use overlay_netfilter::nftables::{Family, Nftables, Rule, Status, Table};
+use overlay_netfilter::nftables::{Family, Field, Nftables, Rule, Status, Table};
 use rustix::io::Errno;
 
 use crate::nft::{add, of};
@@ -114,7 +114,7 @@ fn try_netfilter() -> Result<()> {
         ("NFT_NAT", any().snat_first_byte(Ipv4Addr::LOCALHOST.into())),
         ("NFT_MASQ", any().masquerade()),
         ("NFT_FIB_INET", any().to_local()),
-        ("NFT_HASH", any().client_hash(Family::Ipv4, 2, 0)),
+        ("NFT_HASH", any().hash(&[Field::SourcePort], 2, 0)),
         ("NFT_REJECT", any().reject()),
     ] {
         let mut table = Table::default();

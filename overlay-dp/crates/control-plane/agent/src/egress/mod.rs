@@ -23,7 +23,6 @@ use overlay_api::{Instance, Publish};
 use overlay_cluster::Cluster;
 use overlay_common::layout::FdbKey;
 use overlay_core::model::{SubnetAlias, Vni};
-use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_kubernetes::network_policy::Container;
 use tokio::sync::oneshot;
@@ -90,10 +89,9 @@ impl Egress {
         cluster: &Cluster,
         host: &Netlink,
         create_router: CreateRouter,
-        redispatch: Arc<Redispatch>,
     ) -> Result<Egress> {
         let (firewall, now) = (
-            Firewall::start(instance, cluster.me().data_port, redispatch)?,
+            Firewall::start(instance, cluster.me().data_port)?,
             Instant::now(),
         );
         Ok(Egress {
@@ -158,6 +156,7 @@ impl Egress {
                 for publish in publish {
                     let backend = |ip| Backend {
                         ip,
+                        via: ip,
                         port: publish.port,
                         draining: false,
                     };
@@ -301,8 +300,6 @@ impl Egress {
             let subnets = network.subnets().map(|family| family.subnet);
             Some(EgressInterface {
                 ifname: router_ifname(*key),
-                vni: key.get(),
-                port_ifindex: port.ifindex(),
                 subnets: subnets
                     .filter(|subnet| port.routes_family_of(subnet.ip()))
                     .collect(),

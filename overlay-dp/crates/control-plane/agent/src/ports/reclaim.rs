@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use anyhow::{Context as _, Result};
 use overlay_common::conntrack::{Entry, FlowKey, Key, Kind, Ticket};
 use overlay_common::wire::{PROTO_TCP, be16};
+use overlay_core::model::SubnetAlias;
 use overlay_dataplane::bpf::{Bpf, Orphans};
 use overlay_host::sockets;
 use overlay_netfilter::conntrack::{self, Filter};
@@ -33,7 +34,7 @@ impl Reclaimer {
         }
         let crowded = bpf.crowded_ports()?.into_iter();
         let ports = crowded.filter_map(|ifindex| local.port_at(ifindex));
-        let ports: Vec<_> = ports.filter(|it| !it.endpoint.router).cloned().collect();
+        let ports: Vec<_> = ports.cloned().collect();
         if !ports.is_empty() {
             let table = bpf.orphans()?;
             self.search = Some(spawn_blocking(move || {
@@ -78,9 +79,10 @@ fn search(mut table: Orphans, ports: &[ContainerPort]) -> Result<()> {
 
 /// The TCP connections that a container's kernel knows.
 struct Connections {
-    /// The container's own addresses. It only forwards the packets of others.
-    ips: Vec<IpAddr>,
-    /// The remote addresses for each local one.
+    /// The container's own addresses. It only forwards the packets of others. `None` for a router, whose
+    /// host tracks all of its connections.
+    ips: Option<Vec<IpAddr>>,
+    /// The remote addresses for each local one, [`without_alias`].
     peers: HashMap<SocketAddr, HashSet<SocketAddr>>,
     /// How many it has had in all.
     opens: u64,
@@ -88,10 +90,15 @@ struct Connections {
 
 impl Connections {
     fn read(port: &ContainerPort) -> Result<Connections> {
-        let ips = port.endpoint.ips.clone();
-        open_netns(&port.netns)?.run(move || {
+        let ips = (!port.endpoint.router).then(|| port.endpoint.ips.clone());
+        let read = move || {
             let mut peers: HashMap<_, HashSet<_>> = HashMap::new();
-            let mut add = |local, peer| peers.entry(local).or_default().insert(peer);
+            let mut add = |local, peer| {
+                peers
+                    .entry(without_alias(local))
+                    .or_default()
+                    .insert(without_alias(peer))
+            };
             // One pass may miss a socket while others come and go.
             for socket in sockets::tcp_connections()?
                 .into_iter()
@@ -108,7 +115,11 @@ impl Connections {
             })?;
             let opens = sockets::tcp_opens().context("no TCP counters")?;
             Ok(Connections { ips, peers, opens })
-        })?
+        };
+        match port.endpoint.router {
+            true => read(),
+            false => open_netns(&port.netns)?.run(read)?,
+        }
     }
 
     /// The entries without a connection. An entry of a policy has the translated addresses of a
@@ -118,7 +129,9 @@ impl Connections {
         let ticket = |&(key, Entry { serial, .. })| Ticket { key, serial };
         let orphans: Vec<Ticket> = gone.map(ticket).collect();
         // If the kernel never had so many, they belong to another stack, such as a virtual machine's.
-        match orphans.len() as u64 > self.opens.saturating_mul(Kind::QUOTAS as u64) {
+        match self.ips.is_some()
+            && orphans.len() as u64 > self.opens.saturating_mul(Kind::QUOTAS as u64)
+        {
             true => Vec::new(),
             false => orphans,
         }
@@ -132,9 +145,22 @@ impl Connections {
             Kind::ACCEPTED => (destination, Some(source)),
             _ => (source, Some(destination)),
         };
-        let has_peer = |peers: &HashSet<_>| peer.is_none_or(|peer| peers.contains(&peer));
-        self.ips.contains(&local.ip()) && !self.peers.get(&local).is_some_and(has_peer)
+        let has_peer =
+            |peers: &HashSet<_>| peer.is_none_or(|peer| peers.contains(&without_alias(peer)));
+        let is_own = self
+            .ips
+            .as_ref()
+            .is_none_or(|ips| ips.contains(&local.ip()));
+        is_own && !self.peers.get(&without_alias(local)).is_some_and(has_peer)
     }
+}
+
+/// Makes an address and its aliases the same, because the host and the programs see different ones.
+fn without_alias(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(
+        SubnetAlias::preferred(address.ip().into()).alias.ip(),
+        address.port(),
+    )
 }
 
 /// A flow's source and destination.
@@ -164,8 +190,8 @@ mod tests {
         ]
         .map(|it| it.parse::<SocketAddr>().unwrap());
         let mut live = Connections {
-            ips: vec![own.ip()],
-            peers: [(own, [peer].into())].into(),
+            ips: Some(vec![own.ip()]),
+            peers: [(without_alias(own), [without_alias(peer)].into())].into(),
             opens: 9,
         };
         for (kind, src, dst, is_orphan) in [

@@ -375,10 +375,5 @@ pub(super) fn holding_hosts(state: &ClusterState, pool: &Pool) -> String {
     let names = pool.users().map(|host| state.host_label(host));
     let mut names: Vec<String> = names.collect();
     names.sort();
-    let more = names.len().saturating_sub(5);
-    names.truncate(5);
-    match more {
-        0 => names.join(", "),
-        _ => format!("{} and {more} more", names.join(", ")),
-    }
+    crate::text::first_few(names, ", ")
 }

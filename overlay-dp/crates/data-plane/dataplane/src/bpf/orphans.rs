@@ -3,7 +3,8 @@
 
 use anyhow::Result;
 use aya::maps::{HashMap, IterableMap as _, MapData, Queue};
-use overlay_common::conntrack::{Entry, Key, Ticket};
+use overlay_common::conntrack::{Entry, Key, ROUTER_QUOTAS, Ticket};
+use overlay_common::layout::PORT_ROUTER;
 
 use super::Bpf;
 use super::inspector::reopen;
@@ -35,7 +36,16 @@ impl Bpf {
             _ => return Ok(Vec::new()),
         };
         let quotas = self.maps.quotas.iter().flatten();
-        let crowded = quotas.filter(|(_, held)| held.iter().any(|held| *held >= threshold));
+        let crowded = quotas.filter(|(port, held)| {
+            let is_router = self
+                .maps
+                .tables
+                .ports
+                .get(port, 0)
+                .is_ok_and(|it| it.flags & PORT_ROUTER != 0);
+            let quotas = if is_router { ROUTER_QUOTAS.into() } else { 1 };
+            held.iter().any(|held| *held >= threshold * quotas)
+        });
         Ok(crowded.map(|(port, _)| port).collect())
     }
 

@@ -1,22 +1,21 @@
 //! Reads what the programs record about [redispatch](overlay_common::redispatch), from any thread.
 
 use std::collections::{BTreeMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
 use aya::Pod;
 use aya::maps::{HashMap, IterableMap as _, MapData, MapError};
-use overlay_common::conntrack::{Key, Kind};
+use overlay_common::conntrack::Key;
 use overlay_common::layout::names;
-use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, published};
+use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey};
 use overlay_core::datapath::Outcomes;
 use overlay_core::model::ip_addr;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::Bpf;
-use super::tracker::{self, ConntrackMaps};
+use super::{Bpf, tracker};
 
 /// For how long a task counts as refusing, unless it accepts a connection.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
@@ -28,7 +27,6 @@ pub struct Redispatch {
     handshakes: HashMap<MapData, Key, Handshake>,
     events: HashMap<MapData, u32, [i64; Event::COUNT]>,
     refusals: HashMap<MapData, RefusalKey, u32>,
-    conntrack: ConntrackMaps,
     /// The last count of each service's unanswered connections. The next one may miss a few.
     unanswered: Mutex<BTreeMap<u32, u64>>,
 }
@@ -52,7 +50,6 @@ impl Bpf {
             handshakes: self.object.map(names::HANDSHAKES)?.try_into()?,
             events: self.object.map(names::OUTCOMES)?.try_into()?,
             refusals: self.object.map(names::REFUSALS)?.try_into()?,
-            conntrack: self.maps.conntrack.try_clone()?,
             unanswered: Mutex::default(),
         })
     }
@@ -82,19 +79,20 @@ impl Redispatch {
         }
         let (mut all, before) = (Vec::new(), std::mem::take(&mut *last));
         for (service, opened) in services.iter().zip(opened) {
-            let events = read(service)?;
-            let [accepted, redispatched, refused] =
-                [Event::Accepted, Event::Redispatched, Event::Refused]
-                    .map(|event| events[event as usize]);
-            let known = accepted + redispatched + refused + pending.get(service).unwrap_or(&0);
+            // These are in the order of `Event`.
+            let [_, ended @ ..] = read(service)?;
+            let [accepted, redispatched, refused, closed, denied] = ended.map(|count| count as u64);
+            let known = ended.iter().sum::<i64>() + pending.get(service).unwrap_or(&0);
             let rest = u64::try_from(opened[Event::Opened as usize] - known).ok();
             let rest = rest.filter(|_| handshakes.is_some());
             let unanswered = rest.max(before.get(service).copied()).unwrap_or(0);
             last.insert(*service, unanswered);
             all.push(Outcomes {
-                accepted: accepted as u64,
-                redispatched: redispatched as u64,
-                refused: refused as u64,
+                accepted,
+                redispatched,
+                refused,
+                closed,
+                denied,
                 unanswered,
             });
         }
@@ -115,36 +113,6 @@ impl Redispatch {
             at: SocketAddr::new(ip_addr(&key.ip), key.port as u16),
         };
         Ok(recent.map(refusal).collect())
-    }
-
-    /// The task that has a connection to a published port in place of `server`. `router` is the ifindex of
-    /// the host's port on the network `vni`, and the addresses are those in that network.
-    ///
-    /// # Errors
-    /// Fails if the kernel refuses.
-    pub fn moved_to(
-        &self,
-        (vni, router): (u32, u32),
-        protocol: u8,
-        (client, server): (SocketAddr, SocketAddr),
-    ) -> Result<Option<IpAddr>> {
-        let key = Key {
-            port: router,
-            kind: Kind::SERVICE,
-            flow: tracker::flow(vni, protocol, client, server),
-        };
-        let maps = &self.conntrack;
-        let settled = if key.flow.is_tcp() {
-            &maps.established
-        } else {
-            &maps.answered
-        };
-        let mut entry = found(settled.get(&key, 0))?;
-        if entry.is_none() {
-            entry = found(maps.transient.get(&key, 0))?;
-        }
-        let moved = entry.filter(|entry| published::moved_within(entry).is_some());
-        Ok(moved.map(|entry| ip_addr(&entry.peer.ip)))
     }
 }
 

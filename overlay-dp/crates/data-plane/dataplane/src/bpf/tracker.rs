@@ -29,16 +29,6 @@ pub(super) struct ConntrackMaps {
     pub transient: HashMap<MapData, Key, Entry>,
 }
 
-impl ConntrackMaps {
-    pub(super) fn try_clone(&self) -> Result<ConntrackMaps> {
-        Ok(ConntrackMaps {
-            established: reopen(&self.established)?,
-            answered: reopen(&self.answered)?,
-            transient: reopen(&self.transient)?,
-        })
-    }
-}
-
 /// A port whose container may have connections that conntrack doesn't know.
 #[derive(Clone, Copy, Debug)]
 pub struct Restricted {
@@ -81,8 +71,13 @@ impl Bpf {
     /// # Errors
     /// Fails if the process has too many open files.
     pub fn tracker(&self) -> Result<Tracker> {
+        let maps = &self.maps.conntrack;
         Ok(Tracker {
-            maps: self.maps.conntrack.try_clone()?,
+            maps: ConntrackMaps {
+                established: reopen(&maps.established)?,
+                answered: reopen(&maps.answered)?,
+                transient: reopen(&maps.transient)?,
+            },
             sweep: reopen_queue(&self.maps.conntrack_sweep)?,
             room: self.conntrack_capacity / QUOTA_DIVISOR,
         })
@@ -242,7 +237,7 @@ pub(super) fn now() -> u32 {
 }
 
 /// The packets from `client` to `server`.
-pub(super) fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
+fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
     FlowKey {
         vni,
         protocol: protocol.into(),

@@ -61,7 +61,7 @@ impl Bpf {
         if let MapUpdate::SetSlot(key, _) = &update
             && done.as_ref().is_err_and(is_full)
         {
-            if key.slot() >= RESERVED_SLOTS {
+            if !key.is_reserved() {
                 self.defer(update);
                 return Ok(());
             }
@@ -138,7 +138,7 @@ impl Bpf {
     /// Moves a slot that isn't reserved from the map to the backlog.
     fn evict_slot(&mut self) -> Result<(), MapError> {
         let slots = &mut self.maps.tables.slots;
-        let spare = |key: &SlotKey| key.slot() >= RESERVED_SLOTS;
+        let spare = |key: &SlotKey| !key.is_reserved();
         let Some(key) = slots.keys().map_while(Result::ok).find(spare) else {
             return Ok(());
         };

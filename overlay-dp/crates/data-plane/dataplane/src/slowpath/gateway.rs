@@ -76,7 +76,8 @@ pub(super) fn answer_for_service(
     let to = parse(from.ethertype, packet)?;
     let asked = ip16(to.ends.source());
     let mut vips = from.tables.vips(from.port.vni, MacAddr(from.dst));
-    if !vips.any(|vip| *vip == asked) {
+    // The gateway stands for the published ports of services without a VIP.
+    if !vips.any(|vip| *vip == asked) && from.dst != from.network.gateway_mac().0 {
         return Err(DropReason::UnknownDestination);
     }
     match to.protocol {
@@ -88,7 +89,7 @@ pub(super) fn answer_for_service(
             reset::send(from, to.ends, header, sink);
             Ok(())
         }
-        // The agent is still writing the VIP's slots. The client's retransmission will find them.
+        // The agent is still writing the slots. The client's retransmission will find them.
         PROTO_TCP | PROTO_UDP if from.tables.has_slots(from.port.vni, asked) => {
             Err(DropReason::UnknownDestination)
         }

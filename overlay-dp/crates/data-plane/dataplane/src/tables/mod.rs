@@ -61,7 +61,7 @@ pub use policies::{NetPolicies, OwnPolicies};
 pub use port::PortOptions;
 pub use read::{FdbRow, Origin, VipRow, VtepRow};
 pub use record::MAX_IPS;
-pub use task_list::{PortTask, PortTasks, PublishedAt};
+pub use task_list::{PortTasks, PublishedAt};
 pub use unreachable::{AgentState, GRACE_PERIOD};
 pub use updates::{MapContents, MapUpdate};
 

@@ -1,15 +1,16 @@
-//! The slots of a VIP or a published port: its list of ready tasks, and a VIP's hash table.
+//! The slots of a VIP or a published port: its list of ready tasks, and its hash table.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_common::redispatch::tasks::{CAPACITY, FIRST_SLOT, HEAD_SLOT, Head, name_of_port};
-use overlay_common::service::{Peer, SlotKey};
+use overlay_common::service::{Peer, SLOTS, SlotKey};
 use overlay_common::wire::{Family, Ip16, PROTO_TCP, PROTO_UDP, ip16};
 use overlay_core::model::Protocol;
 use overlay_core::policy::identity;
 
 use super::updates::MapUpdate;
+use crate::maglev;
 
 /// A service's published port, or its range that begins there, in one address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,28 +19,21 @@ pub struct PublishedAt {
     pub protocol: Protocol,
     /// The host's port.
     pub host_port: u16,
+    /// The tasks' port, or 0 for a range. During an update, a port may have several.
+    pub target: u16,
     /// Whether this is about IPv6.
     pub is_ipv6: bool,
 }
 
-/// A ready task behind a published port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PortTask {
-    /// Whether it only gets the connections that all preferred tasks have failed.
-    pub is_standby: bool,
-    /// Its address in its network.
-    pub ip: IpAddr,
-    /// Its port. `None` in a range, all of whose tasks have the same ports.
-    pub port: Option<u16>,
-}
-
-/// The tasks that may get a connection to a published port in place of the one that nftables has chosen.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The addresses of the ready tasks behind a published port, sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortTasks {
     /// Whether the client's address alone chooses among them.
     pub is_sticky: bool,
-    /// The tasks, sorted.
-    pub tasks: Vec<PortTask>,
+    /// Those that get new connections.
+    pub preferred: Vec<IpAddr>,
+    /// Those that only get the connections which all preferred tasks have failed.
+    pub standby: Vec<IpAddr>,
 }
 
 /// The slots that have the same address in their keys, sorted. Clones share them.
@@ -54,7 +48,7 @@ impl PublishedAt {
             Protocol::Tcp => PROTO_TCP,
             Protocol::Udp => PROTO_UDP,
         };
-        name_of_port(family, protocol.into(), self.host_port)
+        name_of_port(family, protocol.into(), self.host_port, self.target)
     }
 }
 
@@ -78,16 +72,29 @@ impl Slots {
         Slots((0..).zip(table).chain(list).chain([head]).collect())
     }
 
-    /// The slots of a service's published port.
-    pub fn of_port(service: &str, PortTasks { is_sticky, tasks }: &PortTasks) -> Slots {
-        let peer = |task: &PortTask| Peer {
-            ip: ip16(task.ip),
-            port: task.port.unwrap_or(0).to_be_bytes(),
+    /// The slots of a service's published port. Only sticky clients need a table, so that few of them move
+    /// when a task comes or goes.
+    pub fn of_port(service: &str, tasks: &PortTasks) -> Slots {
+        let peer = |ip: &IpAddr| Peer {
+            ip: ip16(*ip),
             ..Peer::default()
         };
-        let peers = Vec::from_iter(tasks.iter().map(peer));
-        let preferred = tasks.partition_point(|task| !task.is_standby);
-        Slots::new(Vec::new(), (&peers, preferred), service, *is_sticky)
+        let peers = Vec::from_iter(tasks.preferred.iter().chain(&tasks.standby).map(peer));
+        let names = Vec::from_iter(tasks.preferred.iter().map(IpAddr::to_string));
+        let len = if tasks.is_sticky && names.len() > 1 {
+            SLOTS
+        } else {
+            0
+        };
+        let table = maglev::table(&names, len as usize)
+            .into_iter()
+            .map(|index| peers[index]);
+        Slots::new(
+            table.collect(),
+            (&peers, names.len()),
+            service,
+            tasks.is_sticky,
+        )
     }
 
     pub fn get(&self, slot: u32) -> Option<&Peer> {
@@ -173,7 +180,7 @@ mod tests {
                         other => panic!("{other:?}"),
                     };
                     let listed =
-                        (FIRST_SLOT..).take(Head::find(&map, 1, name).unwrap().len as usize);
+                        (FIRST_SLOT..).take(Head::find(&map, 1, &name).unwrap().len as usize);
                     let listed = listed.map(|slot| map.0[&SlotKey::new(1, name, slot)].ip[0]);
                     let listed = Vec::from_iter(listed);
                     assert!(rest.iter().all(|task| listed.contains(task)), "{listed:?}");

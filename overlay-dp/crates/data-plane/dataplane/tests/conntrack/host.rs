@@ -9,7 +9,7 @@ use overlay_common::layout::{
     VtepEntry,
 };
 use overlay_common::policy::{Filter, RuleKey, Rules};
-use overlay_common::redispatch::Handshakes;
+use overlay_common::redispatch::{Answer, Handshakes};
 use overlay_common::service::{self, SLOTS, SlotKey, Slots};
 use overlay_common::source_port::{self, Socket, Sockets};
 use overlay_common::verdict::Tables;
@@ -112,7 +112,10 @@ impl Host {
             service::note_redirected(self, self, scratch, port).unwrap();
         }
         if tuple.server == VIP {
-            assert_eq!(service::choose(self, self, scratch, port), Ok(true));
+            assert_eq!(
+                service::choose(self, self, scratch, (port, 0)),
+                Ok(Answer::Deliver)
+            );
         } else if !source_port::translate_direct(self, self, scratch, port).unwrap() {
             return tuple;
         }
@@ -128,7 +131,7 @@ impl Host {
     pub fn receive(&self, mut tuple: Tuple, segment: Segment) -> Tuple {
         let ends = [(tuple.server, 80), (CLIENT, tuple.port)];
         let scratch = &mut self.parse(tuple.server, tuple.protocol, ends, segment);
-        if !service::find_reply(self, scratch, CLIENT.into()) {
+        if service::find_reply(self, scratch, CLIENT.into()) != Answer::Deliver {
             return tuple;
         }
         let is_redirected = scratch.key.kind == Kind::REPLY;
@@ -137,7 +140,7 @@ impl Host {
         } else {
             scratch.key.flow.dst[15]
         };
-        if !is_redirected || service::find_reply(self, scratch, ROUTER.into()) {
+        if !is_redirected || service::find_reply(self, scratch, ROUTER.into()) == Answer::Deliver {
             tuple.port = be16(scratch.key.flow.ports[0], scratch.key.flow.ports[1]);
         }
         tuple

@@ -53,6 +53,8 @@ pub enum Field {
     OriginalSource(Family),
     /// `ip daddr` or `ip6 daddr`
     Destination(Family),
+    /// `ct reply ip saddr`: the server's address after NAT.
+    ReplySource(Family),
     /// `ct reply ip daddr`: the client's address after NAT.
     ReplyDestination(Family),
     /// The source of the packet that an ICMP error quotes.
@@ -84,6 +86,7 @@ impl Field {
             Field::Source(Family::Ipv4) | Field::Destination(Family::Ipv4) => (4, 7),
             Field::Source(Family::Ipv6) | Field::Destination(Family::Ipv6) => (16, 8),
             Field::OriginalSource(family)
+            | Field::ReplySource(family)
             | Field::ReplyDestination(family)
             | Field::QuotedSource(family)
             | Field::QuotedDestination(family) => Field::Source(family).layout(),

@@ -5,7 +5,6 @@ mod rewrite;
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use netlink_packet_core::{DefaultNla, Nla as _};
 use netlink_packet_netfilter::nftables::{
@@ -23,7 +22,6 @@ pub(super) const NF_ACCEPT: u32 = 1;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
-const CT_EXPIRATION: u32 = 5;
 const CT_PROTO_DST: u32 = 12;
 const CT_SRC_IP: u32 = 19;
 const CT_DST_IP: u32 = 20;
@@ -112,14 +110,6 @@ impl Rule {
         self.load_conntrack(CT_STATUS)
             .bitwise(&IPS_SRC_NAT.to_ne_bytes(), &[0; 4])
             .compare(Operator::Equal, vec![0; 4])
-    }
-
-    /// `ct expiration <= TIME`
-    pub fn expires_within(self, time: Duration) -> Rule {
-        let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        self.load_conntrack(CT_EXPIRATION)
-            .in_network_order(4)
-            .compare(Operator::LessThanEqual, millis.to_be_bytes().to_vec())
     }
 
     /// Converts the loaded number of `len` bytes to network byte order.
@@ -231,10 +221,13 @@ impl Rule {
             .compare(Operator::NotEqual, vec![0; 4])
     }
 
-    /// `jhash saddr . sport mod COUNT seed 0 == INDEX`
-    pub fn client_hash(self, family: Family, count: u32, index: u32) -> Rule {
-        let len = Field::Source(family).layout().0 + 4;
-        self.load_all(&[Field::Source(family), Field::SourcePort], 16)
+    /// `jhash FIELDS mod COUNT seed 0 == INDEX`
+    pub fn hash(self, fields: &[Field], count: u32, index: u32) -> Rule {
+        let len = fields
+            .iter()
+            .map(|field| field.layout().0.next_multiple_of(4))
+            .sum();
+        self.load_all(fields, 16)
             // NFTA_HASH_SREG, _DREG, _LEN, _MODULUS, _SEED
             .other("hash", &[(1, 2), (2, 1), (3, len), (4, count), (5, 0)])
             .compare(Operator::Equal, index.to_ne_bytes().to_vec())
@@ -328,22 +321,6 @@ impl Rule {
     pub fn dnat(self, ip: IpAddr, port: DnatPort<'_>) -> Rule {
         self.constant(Register::Reg1, ip.into())
             .dnat_to_loaded(Family::of(ip), port)
-    }
-
-    /// `dnat to jhash saddr mod SLOTS seed 0 map @MAP:PORT`, with a [map](super::Set::slots) of that
-    /// many slots.
-    pub fn dnat_by_client(
-        self,
-        family: Family,
-        (map, slots): (&str, u32),
-        port: DnatPort<'_>,
-    ) -> Rule {
-        let len = Field::Source(family).layout().0;
-        self.load(Field::Source(family), 16)
-            // NFTA_HASH_SREG, _DREG, _LEN, _MODULUS, _SEED
-            .other("hash", &[(1, 2), (2, 1), (3, len), (4, slots), (5, 0)])
-            .lookup(Register::Reg1, map, Some(Register::Reg1))
-            .dnat_to_loaded(family, port)
     }
 
     /// `dnat to daddr`, which changes nothing, but keeps later chains from translating the connection.
@@ -474,6 +451,8 @@ impl Rule {
             Field::OriginalSource(Family::Ipv4) => self.load_tuple(CT_SRC_IP, false, number),
             Field::OriginalSource(Family::Ipv6) => self.load_tuple(CT_SRC_IP6, false, number),
             Field::OriginalDestinationPort => self.load_tuple(CT_PROTO_DST, false, number),
+            Field::ReplySource(Family::Ipv4) => self.load_tuple(CT_SRC_IP, true, number),
+            Field::ReplySource(Family::Ipv6) => self.load_tuple(CT_SRC_IP6, true, number),
             Field::ReplyDestination(Family::Ipv4) => self.load_tuple(CT_DST_IP, true, number),
             Field::ReplyDestination(Family::Ipv6) => self.load_tuple(CT_DST_IP6, true, number),
             Field::SourcePort

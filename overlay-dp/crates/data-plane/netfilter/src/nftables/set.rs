@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
 
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, Nla as _, Parseable as _};
 use netlink_packet_netfilter::nftables::{
@@ -131,22 +130,6 @@ impl Set {
             data_type: Some(Field::DestinationPort.layout().1),
             elements: elements.into_iter().map(element).collect(),
             ..Set::new(&[Field::DestinationPort], [])
-        }
-    }
-
-    /// A map from slot numbers to addresses.
-    pub fn slots(family: Family, slots: impl IntoIterator<Item = (u32, IpAddr)>) -> Set {
-        let element = |(slot, ip): (u32, IpAddr)| {
-            let ip = DataAttribute::Value(Value::from(ip).0);
-            (Value(slot.to_ne_bytes().into()).into(), Some(ip))
-        };
-        Set {
-            key_type: TYPE_INTEGER,
-            key_len: 4,
-            data_type: Some(Field::Destination(family).layout().1),
-            interval_fields: Vec::new(),
-            dynamic_size: None,
-            elements: slots.into_iter().map(element).collect(),
         }
     }
 

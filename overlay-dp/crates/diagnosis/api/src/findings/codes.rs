@@ -141,6 +141,9 @@ codes! {
     Firewall "firewall" Fault "kernel" Verify [RulesIncomplete]
         "Our rules or settings were changed, or another firewall drops containers' traffic."
         "follow the advice in the message";
+    RuleForTask "rule-for-task" Fault "kernel" Verify []
+        "A firewall rule names a task's address, which connections to its service's published ports don't have."
+        "match the address in the message, or use a policy";
     NoEgress "no-egress" Fault "kernel" Verify []
         "Containers of a network have no route out of this host."
         "follow the advice in the message";

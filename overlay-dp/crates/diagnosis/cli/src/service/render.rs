@@ -4,11 +4,9 @@ use overlay_api::ContainerInfo;
 use overlay_api::services::{ServiceDetail, ServiceInfo};
 use overlay_core::health::HealthCheck;
 use overlay_core::model::Ingress;
+use overlay_core::text::first_few;
 
 use crate::render::{list, or_dash, table};
-
-/// How many of a task's refused ports are shown. A port scan leaves thousands.
-const SHOWN_PORTS: usize = 5;
 
 /// `service ps`
 pub fn tasks(tasks: &[ContainerInfo]) -> String {
@@ -30,12 +28,7 @@ fn refusals(ports: &[u16]) -> String {
     match ports.len() {
         0 => String::new(),
         1 => format!(", refuses port {}", ports[0]),
-        2..=SHOWN_PORTS => format!(", refuses ports {}", list(ports)),
-        count => format!(
-            ", refuses ports {} and {} more",
-            list(&ports[..SHOWN_PORTS]),
-            count - SHOWN_PORTS
-        ),
+        _ => format!(", refuses ports {}", first_few(ports, ",")),
     }
 }
 

@@ -1,10 +1,11 @@
 //! The findings about services: the network works, and yet their clients may fail.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use overlay_api::findings::{Code, Finding};
 use overlay_core::shell;
+use overlay_core::text::first_few;
 use overlay_docker::installation::NAME;
 
 use crate::ctx::Ctx;
@@ -12,14 +13,17 @@ use crate::ingress;
 
 /// The services whose tasks refuse this host's clients.
 pub async fn refusing(ctx: &Ctx) -> Result<Vec<Finding>> {
-    let refusing = ctx
-        .refusing_tasks()
-        .await?
-        .into_iter()
-        .filter_map(|(task, port)| Some((task.service?, port)));
-    let refusing = BTreeSet::from_iter(refusing).into_iter().map(|(service, port)| {
+    let mut all = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
+    for (task, port) in ctx.refusing_tasks().await? {
+        let (tasks, ports) = all.entry(task.service.unwrap_or_default()).or_default();
+        tasks.insert(task.name);
+        ports.insert(port);
+    }
+    let refusing = all.into_iter().map(|(service, (tasks, ports))| {
         let problem = format!(
-            "tasks have lately refused connections to port {port}: see 'overlay-dp service ps {}'",
+            "{} lately refused connections to port {}: see 'overlay-dp service ps {}'",
+            first_few(tasks, ", "),
+            first_few(ports, ", "),
             shell::quote(&service)
         );
         Finding::new(Code::ServiceRefuses, format!("service {service}"), problem)

@@ -9,13 +9,11 @@ use std::net::IpAddr;
 use anyhow::{Context, Result};
 use overlay_api::Publish;
 use overlay_common::wire::PROTO_TCP;
-use overlay_core::model::SubnetAlias;
 use overlay_core::policy::PortRange;
-use overlay_dataplane::bpf::Redispatch;
 use overlay_netfilter::conntrack::{self, Filter, Flow};
 
 use super::parts::Parts;
-use super::rules::{Backend, EgressInterface, Rules, is_addressed, number_of};
+use super::rules::{Backend, Rules, is_addressed, number_of};
 use crate::host_firewall::inspect::labelled_addresses;
 
 /// Each filter makes the kernel walk its whole table. Beyond this many, one walk for all is faster.
@@ -31,12 +29,7 @@ type Entry = (Publish, Vec<Backend>);
 ///
 /// # Errors
 /// Returns an error if the kernel refuses.
-pub fn forget(
-    (before, now): (&Rules, &Rules),
-    parts: &Parts,
-    redispatch: &Redispatch,
-    all_ports: bool,
-) -> Result<usize> {
+pub fn forget((before, now): (&Rules, &Rules), parts: &Parts, all_ports: bool) -> Result<usize> {
     let change = Change::new(before, now);
     let filters = change.filters(all_ports);
     if filters.is_empty() {
@@ -49,46 +42,12 @@ pub fn forget(
         own.as_ref().is_ok_and(|own| own.contains(&ip))
     };
     let wanted = LazyCell::new(|| Ports::of(parts.wanted().flat_map(entries)));
-    let failure = OnceCell::new();
-    let has_lost_backend = |flow: &Flow| {
-        let mut flow = *flow;
-        if !change.now.leads(&flow) {
-            match moved_to(&flow, parts, redispatch) {
-                Ok(task) => flow.by.set_ip(task.unwrap_or(flow.by.ip())),
-                Err(error) => {
-                    failure.get_or_init(|| error);
-                    return false;
-                }
-            }
-        }
-        change.is_stale(&flow, is_own) && !wanted.leads(&flow)
-    };
+    let has_lost_backend = |flow: &Flow| change.is_stale(flow, is_own) && !wanted.leads(flow);
     let is_stale = |flow: &Flow| change.freed.contains(&flow.from.ip()) || has_lost_backend(flow);
     let delete = |filter| conntrack::delete(filter, is_stale);
     let count = filters.into_iter().map(delete).sum::<Result<_, _>>()?;
     own.into_inner().transpose()?;
-    failure.into_inner().map_or(Ok(count), Err)
-}
-
-/// The task to which the programs have [moved](overlay_common::redispatch::published) a flow, as the host
-/// addresses it. Such a flow outlives the task that conntrack leads to.
-fn moved_to(flow: &Flow, parts: &Parts, redispatch: &Redispatch) -> Result<Option<IpAddr>> {
-    let leads_there = |router: &&EgressInterface| {
-        flow.by != flow.to && router.routes().any(|route| route.contains(flow.by.ip()))
-    };
-    let Some(router) = parts.routers().find(leads_there) else {
-        return Ok(None);
-    };
-    let (mut client, mut server) = (flow.reply_to, flow.by);
-    let of_clients = router
-        .aliases
-        .iter()
-        .map(|alias| SubnetAlias::preferred(alias.subnet));
-    client.set_ip(SubnetAlias::apply(&Vec::from_iter(of_clients), client.ip()));
-    server.set_ip(SubnetAlias::resolve(&router.aliases, server.ip()));
-    let port = (router.vni, router.port_ifindex);
-    let task = redispatch.moved_to(port, flow.protocol, (client, server))?;
-    Ok(task.map(|ip| SubnetAlias::apply(&router.aliases, ip)))
+    Ok(count)
 }
 
 /// The addresses of all interfaces of this host.
@@ -122,12 +81,13 @@ impl<'a> Ports<'a> {
         entries.filter(|(publish, _)| is_addressed(publish, flow.protocol, flow.to))
     }
 
-    /// Whether a flow leads to one of its port's backends, which may be draining.
+    /// Whether a flow leads to one of its port's backends, which may be draining. Those that were opened under
+    /// release 0.8.0 name a service's task itself.
     fn leads(&self, flow: &Flow) -> bool {
         self.find(flow).any(|(publish, backends)| {
             let index = flow.to.port() - publish.host_port;
             backends.iter().any(|backend| {
-                backend.ip == flow.by.ip()
+                [backend.via, backend.ip].contains(&flow.by.ip())
                     && backend.port.checked_add(index) == Some(flow.by.port())
             })
         })
@@ -210,12 +170,14 @@ fn entries(rules: &Rules) -> impl Iterator<Item = &Entry> {
 }
 
 /// The host's addresses at which a port is published, each with the backends that it leads to.
-fn targets(entries: Option<&Vec<&Entry>>) -> HashSet<(Option<IpAddr>, IpAddr, u16)> {
+fn targets(entries: Option<&Vec<&Entry>>) -> HashSet<(Option<IpAddr>, [IpAddr; 2], u16)> {
     let targets = entries
         .into_iter()
         .flatten()
         .flat_map(|(publish, backends)| {
-            backends.iter().map(|it| (publish.host_ip, it.ip, it.port))
+            backends
+                .iter()
+                .map(|it| (publish.host_ip, [it.ip, it.via], it.port))
         });
     targets.collect()
 }
@@ -235,6 +197,7 @@ mod tests {
             let publish: Publish = publish.parse().unwrap();
             let backend = Backend {
                 ip: to.parse().unwrap(),
+                via: to.parse().unwrap(),
                 port: publish.port,
                 draining: false,
             };

@@ -31,10 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use overlay_api::findings::Code;
 use overlay_api::trace::Step;
 use overlay_api::{Instance, PortProtocol};
 use overlay_common::counters::DropReason;
-use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::Nftables;
 use overlay_netfilter::trace::Traces;
@@ -92,12 +92,8 @@ impl Firewall {
     ///
     /// # Errors
     /// Returns an error if the file with the recorded changes can't be read.
-    pub fn start(
-        instance: &Instance,
-        data_port: u16,
-        redispatch: Arc<Redispatch>,
-    ) -> Result<Firewall> {
-        let reconciler = Reconciler::new(instance, data_port, redispatch)?;
+    pub fn start(instance: &Instance, data_port: u16) -> Result<Firewall> {
+        let reconciler = Reconciler::new(instance, data_port)?;
         let events = Events::subscribe(table::name(instance), reconciler.port())
             .context("can't subscribe to changes of the firewall")?;
         let took_over = reconciler.took_over();
@@ -173,14 +169,14 @@ impl Firewall {
 
     /// How the host differs from the rules that were last committed, and what else keeps containers'
     /// traffic from passing it.
-    pub fn differences(&self) -> impl Future<Output = Vec<String>> + Send + use<> {
+    pub fn differences(&self) -> impl Future<Output = Vec<(Code, String)>> + Send + use<> {
         let (applied, reconciler) = (self.applied(), Arc::clone(&self.reconciler));
         async move {
             if let Some(problem) = applied.await {
-                return vec![problem];
+                return vec![(Code::Firewall, problem)];
             }
             let all = async {
-                let (mut all, rules) = spawn_blocking(move || {
+                let (all, rules) = spawn_blocking(move || {
                     let mut snapshot = reconciler.lock().snapshot();
                     if snapshot.differences().is_empty() {
                         return (Vec::new(), snapshot.rules);
@@ -192,10 +188,11 @@ impl Firewall {
                     (snapshot.differences(), snapshot.rules)
                 })
                 .await?;
-                all.extend(obstacles::find(&rules).await?);
-                anyhow::Ok(all)
+                let all = all.into_iter().map(|problem| (Code::Firewall, problem));
+                anyhow::Ok(all.chain(obstacles::find(&rules).await?).collect())
             };
-            all.await.unwrap_or_else(|error| vec![format!("{error:#}")])
+            all.await
+                .unwrap_or_else(|error| vec![(Code::Firewall, format!("{error:#}"))])
         }
     }
 

@@ -1,12 +1,13 @@
 //! Finds routes and firewall rules of other programs that stop containers' traffic. Their
 //! tables, of nftables and iptables-legacy, are only read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
 use anyhow::Result;
 use ipnetwork::IpNetwork;
+use overlay_api::findings::Code;
 use overlay_common::wire::PROTO_TCP;
 use overlay_core::model::SubnetAlias;
 use overlay_host::{Netlink, Routed};
@@ -19,11 +20,11 @@ use crate::host_firewall::messages::{culprit, obstacle, unreadable_legacy};
 use crate::ifnames::ROUTER_PREFIX;
 
 /// Describes routes that lead away from a network, and chains of other programs that drop its TCP
-/// connections whatever their destination is.
+/// connections whatever their destination is, and their rules that miss the published ports of a task.
 ///
 /// # Errors
 /// Returns an error if the kernel can't be queried.
-pub async fn find(rules: &Rules) -> Result<Vec<String>> {
+pub async fn find(rules: &Rules) -> Result<Vec<(Code, String)>> {
     let host = Netlink::new()?;
     let mut problems = Vec::new();
     let mut connections = Vec::new();
@@ -34,11 +35,12 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
         for subnet in interface.routes() {
             let source = an_address(rules, subnet);
             if host.look_up_route(source, None).await? != Routed::Through(router.index) {
-                problems.push(format!(
+                let problem = format!(
                     "the host does not route {subnet} to {}: see 'ip route get {source}' and 'ip \
                      rule'",
                     interface.ifname
-                ));
+                );
+                problems.push((Code::Firewall, problem));
             }
             let anywhere = match subnet {
                 IpNetwork::V4(_) => ANYWHERE.0.into(),
@@ -73,10 +75,14 @@ pub async fn find(rules: &Rules) -> Result<Vec<String>> {
         }
     }
     if !connections.is_empty() {
-        let published = published_connections(rules);
-        problems.extend(
-            with_firewall(move |firewall| faulty_chains(firewall, &connections, published)).await?,
-        );
+        let (published, tasks) = (published_connections(rules), balanced_tasks(rules));
+        let check = move |firewall: &mut Firewall| {
+            let chains = faulty_chains(firewall, &connections, published)?.into_iter();
+            Ok(chains
+                .map(|problem| (Code::Firewall, problem))
+                .chain(rules_for_tasks(firewall, &tasks)?))
+        };
+        problems.extend(with_firewall(check).await?);
     }
     Ok(problems)
 }
@@ -116,6 +122,43 @@ fn faulty_chains(
     Ok(problems)
 }
 
+/// The tasks behind services' published ports, each with the address that the firewall sees in its place. One that
+/// also publishes a port of its own is left out, because a rule may be meant for that.
+fn balanced_tasks(rules: &Rules) -> BTreeMap<IpAddr, IpAddr> {
+    let aliases = rules.aliases();
+    let real = |ip| SubnetAlias::resolve(&aliases, ip);
+    let backends = rules.published.iter().flat_map(|(_, backends)| backends);
+    let (own, balanced): (BTreeMap<_, _>, _) = backends
+        .map(|it| (real(it.ip), real(it.via)))
+        .partition(|(ip, via)| ip == via);
+    balanced
+        .into_iter()
+        .filter(|(ip, _)| !own.contains_key(ip))
+        .collect()
+}
+
+/// Describes the rules for the address of one of these `tasks`, unless its service's address has a rule too.
+fn rules_for_tasks(
+    firewall: &mut Firewall,
+    tasks: &BTreeMap<IpAddr, IpAddr>,
+) -> io::Result<Vec<(Code, String)>> {
+    let rules = if tasks.is_empty() {
+        Vec::new()
+    } else {
+        firewall.single_destinations()?
+    };
+    let named = BTreeSet::from_iter(rules.iter().map(|(_, ip)| *ip));
+    let describe = |(rule, task)| {
+        let via = tasks.get(&task).filter(|via| !named.contains(via))?;
+        let problem = format!(
+            "{rule} names the task {task}, but connections to its service's published ports have the address {via} \
+             there: add a rule for that address, or use a policy"
+        );
+        Some((Code::RuleForTask, problem))
+    };
+    Ok(rules.into_iter().filter_map(describe).collect())
+}
+
 /// A connection to each published port, for each IP version that it has a backend of.
 fn published_connections(rules: &Rules) -> Vec<Connection> {
     let ports = rules
@@ -135,7 +178,7 @@ fn published_connections(rules: &Rules) -> Vec<Connection> {
             input: None,
             route: Route::Forward(Some(named(&router.ifname)?)),
             client: Endpoint::any(family).with_port(Endpoint::CLIENT_PORT),
-            server: container(router, backend.ip).with_port(backend.port),
+            server: container(router, backend.via).with_port(backend.port),
             nat: published_at(Some(publish.host_port)),
         })
     });

@@ -134,6 +134,7 @@ mod tests {
     fn published(port: u16) -> Rules {
         let backend = Backend {
             ip: [10, 0, 0, 2].into(),
+            via: [10, 0, 0, 2].into(),
             port: 80,
             draining: false,
         };

@@ -4,14 +4,11 @@
 //! Single ports are in hash maps. Ranges are in interval maps, which the kernel copies for each
 //! change.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use overlay_api::{PortProtocol, Publish};
-use overlay_common::service::SLOTS;
 use overlay_core::policy::{DNS_PORT, PortRange};
-use overlay_dataplane::maglev;
 use overlay_netfilter::firewall::priority;
 use overlay_netfilter::nftables::Field::{self, Destination, DestinationPort};
 use overlay_netfilter::nftables::{
@@ -88,7 +85,7 @@ fn add_chain(
     family: Family,
 ) -> Option<String> {
     let is_open = |backend: &&Backend| !backend.draining && Family::of(backend.ip) == family;
-    let open: Vec<Backend> = backends.iter().filter(is_open).copied().collect();
+    let mut open: Vec<Backend> = backends.iter().filter(is_open).copied().collect();
     let mut rules = Vec::from_iter(spare_stub_resolvers(publish, family));
     rules.extend(options.bind.as_deref().map(|it| refuse_others(it, family)));
     if (open.is_empty() && rules.is_empty())
@@ -101,36 +98,26 @@ fn add_chain(
         address(publish).map_or(label(family).into(), |ip| ip.to_string().replace(':', "."));
     let (protocol, ports) = (publish.protocol.name(), publish.host_ports());
     let chain = format!("port-{ports}-{protocol}-{place}");
-    // The rules of each target match only its backends' share of the clients.
-    let targets: BTreeSet<u16> = open.iter().map(|backend| backend.port).collect();
-    let mut balanced = 0;
-    for target in targets {
-        let name = if target == publish.port {
-            chain.clone()
-        } else {
-            format!("{chain}-to-{target}")
-        };
-        let port = target_port(table, publish, target, &name);
-        if options.is_sticky && open.len() > 1 {
-            let map = format!("{name}-backends");
-            table.sets.insert(map.clone(), slots(&open, target, family));
-            rules.push(matching(family, publish.protocol).dnat_by_client(
-                family,
-                (&map, SLOTS),
-                port,
-            ));
-            continue;
-        }
-        for backend in open.iter().filter(|backend| backend.port == target) {
-            let share = share(
-                matching(family, publish.protocol),
-                family,
-                balanced,
-                open.len() as u32,
+    // The programs choose the task. Only while an update changes the target or the network, each backend's
+    // rule takes its share of the clients.
+    if open
+        .iter()
+        .all(|it| (it.via, it.port) == (open[0].via, open[0].port))
+    {
+        open.truncate(1);
+    }
+    let client = [Field::Source(family), Field::SourcePort];
+    for (index, backend) in (0..).zip(&open) {
+        let (mut rule, count) = (matching(family, publish.protocol), open.len() as u32);
+        if index + 1 < count {
+            rule = rule.hash(
+                &client[..if options.is_sticky { 1 } else { 2 }],
+                count,
+                index,
             );
-            rules.push(share.dnat(backend.ip, port));
-            balanced += 1;
         }
+        let map = format!("{chain}-to-{}", backend.port);
+        rules.push(rule.dnat(backend.via, target_port(table, publish, backend.port, &map)));
     }
     add(table, &chain, None, rules);
     Some(chain)
@@ -186,21 +173,6 @@ fn refuse_others(bind: &[IpNetwork], family: Family) -> Rule {
         rule.is_not_within(Destination(family), it.network(), it.mask())
     };
     own.fold(of(family, Rule::new()), outside).reject()
-}
-
-/// The backend for each hash of a client's address, if it has this target. It is the same on all hosts,
-/// and few slots change when a backend comes or goes.
-fn slots(backends: &[Backend], target: u16, family: Family) -> Set {
-    let names: Vec<String> = backends
-        .iter()
-        .map(|backend| backend.ip.to_string())
-        .collect();
-    let slots = (0..).zip(maglev::table(&names, SLOTS as usize));
-    let slots = slots.filter(|(_, index)| backends[*index].port == target);
-    Set::slots(
-        family,
-        slots.map(|(slot, index)| (slot, backends[index].ip)),
-    )
 }
 
 /// Adds the map of a protocol's ranges, and returns the rule that uses it. Family and protocol are
@@ -260,16 +232,6 @@ fn target_port<'a>(
     DnatPort::Mapped(name)
 }
 
-/// Limits a rule to one of `count` shares of new connections; the last takes all that are left. It
-/// hashes the client's address and port, so a repeated first packet goes to the same backend.
-fn share(rule: Rule, family: Family, index: u32, count: u32) -> Rule {
-    if index + 1 < count {
-        rule.client_hash(family, count, index)
-    } else {
-        rule
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,6 +240,13 @@ mod tests {
         let publish: Publish = publish.parse().unwrap();
         let backend = |(ip, draining): &(&str, bool)| Backend {
             ip: ip.parse().unwrap(),
+            via: if ip.contains(':') {
+                "fd00::100"
+            } else {
+                "10.0.0.100"
+            }
+            .parse()
+            .unwrap(),
             port: publish.port,
             draining: *draining,
         };
@@ -300,12 +269,11 @@ mod tests {
     }
 
     #[test]
-    fn another_backend_changes_only_the_chain_of_its_port() {
-        for (publish, ports) in [("8080:80", "8080"), ("8080-8089:80-89", "8080-8089")] {
+    fn another_task_changes_nothing() {
+        for publish in ["8080:80", "8080-8089:80-89"] {
             let one = table(publish, &[("10.0.0.2", false)]);
             let two = table(publish, &[("10.0.0.2", false), ("10.0.0.3", false)]);
-            let expected = format!("chain port-{ports}-tcp-ipv4 differs");
-            assert_eq!(two.differences(&one), [expected]);
+            assert_eq!(two, one);
         }
     }
 

@@ -1,11 +1,9 @@
 //! Makes the host match the rules, and compares it with them. Everything here blocks the thread.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_api::Instance;
-use overlay_dataplane::bpf::Redispatch;
 use overlay_host::Netlink;
 use overlay_netfilter::nftables::{Nftables, Table};
 use tokio::runtime::Handle;
@@ -29,7 +27,6 @@ pub struct Reconciler {
     /// The connection, or why there is none. Networks work without nftables, but have no egress.
     nftables: Result<Nftables, String>,
     marks: Marks,
-    redispatch: Arc<Redispatch>,
     /// What the table that we have loaded or found was built for. `None` if its state is not known.
     loaded: Option<Needs>,
     parts: Parts,
@@ -56,18 +53,13 @@ impl Reconciler {
     ///
     /// # Errors
     /// Returns an error if that can't be read.
-    pub fn new(
-        instance: &Instance,
-        data_port: u16,
-        redispatch: Arc<Redispatch>,
-    ) -> Result<Reconciler> {
+    pub fn new(instance: &Instance, data_port: u16) -> Result<Reconciler> {
         Ok(Reconciler {
             instance: instance.clone(),
             data_port,
             host: Netlink::new()?,
             nftables: Nftables::open().map_err(|error| error.to_string()),
             marks: Marks::load(instance)?,
-            redispatch,
             loaded: None,
             parts: Parts::default(),
             bridge_ports: BridgePorts::default(),
@@ -233,7 +225,7 @@ impl Reconciler {
     }
 
     fn forget_connections(&mut self, before: &Rules, after: &Rules, all_ports: bool) -> Result<()> {
-        let count = conntrack::forget((before, after), &self.parts, &self.redispatch, all_ports)
+        let count = conntrack::forget((before, after), &self.parts, all_ports)
             .context("can't delete the conntrack entries of earlier containers")?;
         if count > 0 {
             tracing::info!(count, "deleted the conntrack entries of earlier containers");

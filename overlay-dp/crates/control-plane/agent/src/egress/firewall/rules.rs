@@ -44,7 +44,7 @@ pub struct Rules {
 /// How a published port treats new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortOptions {
-    /// Whether it is a service's, so that another backend may get a connection.
+    /// Whether it is a service's, so that the programs choose the backend.
     pub is_balanced: bool,
     /// Whether the client's address alone chooses the backend.
     pub is_sticky: bool,
@@ -65,10 +65,6 @@ impl PortOptions {
 pub struct EgressInterface {
     /// The host's side of the router port.
     pub ifname: String,
-    /// The network's VNI.
-    pub vni: u32,
-    /// The ifindex of the router port.
-    pub port_ifindex: u32,
     /// The network's subnets.
     pub subnets: Vec<IpNetwork>,
     /// Those of them that the host reaches under aliases.
@@ -81,6 +77,14 @@ impl Rules {
     /// Whether the host needs no change.
     pub fn is_empty(&self) -> bool {
         self.routers.is_empty() && self.published.is_empty() && self.bridge_filters.is_empty()
+    }
+
+    /// The aliases under which the host reaches containers.
+    pub fn aliases(&self) -> Vec<SubnetAlias> {
+        self.routers
+            .iter()
+            .flat_map(|router| router.aliases.clone())
+            .collect()
     }
 }
 

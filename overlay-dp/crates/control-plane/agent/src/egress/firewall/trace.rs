@@ -84,7 +84,7 @@ impl Departure {
 /// # Errors
 /// Returns an error if the kernel can't be queried.
 pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<Step> {
-    let source = SubnetAlias::apply(&aliases_of(rules), departure.source);
+    let source = SubnetAlias::apply(&rules.aliases(), departure.source);
     let destination = departure.destination;
     let step = |good, says: &str| Step::new(here, "host", good, says);
     let router = named(&departure.ifname).context("the network's interface is gone")?;
@@ -236,14 +236,14 @@ pub async fn enter(
         .iter()
         .filter(|it| !it.draining && it.ip.is_ipv4() == client.is_ipv4());
     let open: Vec<Backend> = open.copied().collect();
-    let Some(Backend { ip, port, .. }) = open.first() else {
+    let Some(Backend { ip, via, port, .. }) = open.first() else {
         let says = format!("port {name} has no ready task with an address of the client's family");
         return stops(
             says,
             "'overlay-dp service ps' lists the tasks, and 'overlay-dp verify' what this host lacks",
         );
     };
-    let real = SubnetAlias::resolve(&aliases_of(rules), *ip);
+    let real = SubnetAlias::resolve(&rules.aliases(), *ip);
     let backend = SocketAddr::new(real, port + (to.port() - publish.host_port));
     let mut passes = Step::new(
         here,
@@ -278,7 +278,9 @@ pub async fn enter(
             .filter(|input| !input.name.starts_with(ROUTER_PREFIX)),
         route: Route::Forward(output),
         client: Endpoint::at(client).with_port(Endpoint::CLIENT_PORT),
-        server: Endpoint::at(real).with_alias(*ip).with_port(backend.port()),
+        server: Endpoint::at(SubnetAlias::resolve(&rules.aliases(), *via))
+            .with_alias(*via)
+            .with_port(backend.port()),
         nat: Nat::Published {
             address: Some(to.ip()),
             port: Some(to.port()),
@@ -362,16 +364,6 @@ pub async fn misrouted_reply(here: &str, client: IpAddr) -> Result<Option<Step>>
                 .advice("if that address is a machine's, give the bridge another subnet")
             }),
     })
-}
-
-/// The aliases under which the host reaches containers.
-fn aliases_of(rules: &Rules) -> Vec<SubnetAlias> {
-    rules
-        .routers
-        .iter()
-        .flat_map(|router| &router.aliases)
-        .copied()
-        .collect()
 }
 
 /// The aliases under which the container with this address sees clients from outside.

@@ -54,6 +54,8 @@ impl All {
                 ("redispatched", outcomes.redispatched),
                 ("refused", outcomes.refused),
                 ("unanswered", outcomes.unanswered),
+                ("closed", outcomes.closed),
+                ("denied", outcomes.denied),
             ]
             .map(|(outcome, count)| {
                 (

@@ -41,8 +41,6 @@ impl Host {
     /// Applies a dual-stack network. Returns the interfaces between which nothing may pass.
     fn apply(&mut self) -> Vec<String> {
         let interface = EgressInterface {
-            vni: 4096,
-            port_ifindex: 7,
             has_egress: true,
             aliases: Vec::new(),
             ifname: "ovr-1".to_owned(),

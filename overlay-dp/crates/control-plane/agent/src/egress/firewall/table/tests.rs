@@ -16,8 +16,6 @@ fn with_router(is_aliased: bool) -> Rules {
     let subnet = "10.0.1.0/24".parse().unwrap();
     let router = EgressInterface {
         ifname: "ovr-4096".to_owned(),
-        vni: 4096,
-        port_ifindex: 7,
         subnets: vec![subnet],
         aliases: Vec::from_iter(is_aliased.then(|| SubnetAlias::preferred(subnet))),
         has_egress: !is_aliased,

@@ -1,0 +1,84 @@
+//! Counts what becomes of new connections, and tells failures from what is no fault of the service.
+
+use super::tasks::tag;
+use super::{ANSWER_TIMEOUT_MS, Handshakes};
+use crate::conntrack::Scratch;
+use crate::layout::pod;
+use crate::wire::{Family, Ip16, half};
+
+/// What is counted for each service. A connection that is opened and has no other event within
+/// [`ANSWER_TIMEOUT_MS`] is unanswered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Event {
+    /// A client has sent its first SYN.
+    Opened,
+    /// The first task has accepted the connection.
+    Accepted,
+    /// Another task has accepted it.
+    Redispatched,
+    /// The client was refused.
+    Refused,
+    /// It was refused at a port and family where the service has never accepted a connection, while the
+    /// service accepts others.
+    Closed,
+    /// A policy has dropped its SYN.
+    Denied,
+}
+
+impl Event {
+    /// The number of events, and so of a service's counters.
+    pub const COUNT: usize = 6;
+}
+
+/// A task's TCP port at which it has refused a connection.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RefusalKey {
+    /// The VNI, in host order.
+    pub vni: u32,
+    /// The task's address.
+    pub ip: Ip16,
+    /// The port, in host order.
+    pub port: u32,
+}
+pod!(RefusalKey, 24);
+
+/// Records that `scratch.target` has accepted or refused `scratch.handshake`. Returns the connection's
+/// outcome, in case this answer is its last one.
+#[inline(always)]
+pub fn record<T: Handshakes>(tables: &T, scratch: &Scratch, is_accepted: bool) -> Event {
+    let (flow, handshake) = (&scratch.key.flow, &scratch.handshake);
+    let refusal = RefusalKey {
+        vni: flow.vni,
+        ip: scratch.target.ip,
+        port: u16::from_be(half(&flow.ports, 2)).into(),
+    };
+    let any_port = u64::from(handshake.service) << 32;
+    let port = any_port | (Family::of(&flow.dst) as u64 + 1) << 16 | u64::from(refusal.port);
+    if is_accepted {
+        tables.set_serving(port, true);
+        tables.set_serving(any_port, true);
+    } else if !tables.is_serving(port) && tables.is_serving(any_port) {
+        return Event::Closed;
+    }
+    tables.set_refusing(&refusal, !is_accepted);
+    match (is_accepted, handshake.first == tag(&scratch.target.ip)) {
+        (true, true) => Event::Accepted,
+        (true, false) => Event::Redispatched,
+        (false, _) => Event::Refused,
+    }
+}
+
+/// Counts the outcome of `scratch.handshake`, unless it has had one.
+#[inline(always)]
+pub fn count<T: Handshakes>(tables: &T, Scratch { handshake, .. }: &Scratch, event: Event) {
+    if event == Event::Refused {
+        // Until the next connection is accepted, the service accepts none at all.
+        tables.set_serving(u64::from(handshake.service) << 32, false);
+    }
+    let is_in_time = tables.now_ms().wrapping_sub(handshake.began_ms) < ANSWER_TIMEOUT_MS;
+    if is_in_time && handshake.is_denied == 0 {
+        tables.count_event(handshake.service, event);
+    }
+}
