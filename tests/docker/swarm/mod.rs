@@ -130,7 +130,7 @@ fn a_small_network(bed: &Bed) -> Result<()> {
     docker.docker(&format!("network create -d {DRIVER} {options} small"))?;
     let name = "long".repeat(15);
     bed.service(&name, "--network small --replicas 4", &[], SERVER)?;
-    balances(&bed.enter(2, &name)?, bed.vip(1, &name)?, 4)?;
+    services::balances_to_others(&bed.enter(2, &name)?, bed.vip(1, &name)?, 3)?;
     let shown = &host.overlay_json("network inspect small")?[0];
     ensure!(
         shown["encrypted"] == true && shown["internal"] == true,

@@ -5,17 +5,17 @@ use overlay_lab::IMAGE;
 
 use super::bed::{Bed, DRIVER, SERVER, wait_slowly};
 use super::networks;
-use super::services::balances;
+use super::services::balances_to_others;
 use crate::docker::bed::pings;
 
 /// The task of a daemon that doesn't respond gets no connections, although it runs.
 pub fn a_hung_daemon(bed: &mut Bed) -> Result<()> {
     let (client, vip) = (bed.enter(1, "test")?, bed.vip(1, "test")?);
-    balances(&client, vip, 2)?;
+    balances_to_others(&client, vip, 1)?;
     bed.dockers[1].set_frozen(true);
-    let drained = balances(&client, vip, 1);
+    let drained = balances_to_others(&client, vip, 0);
     bed.dockers[1].set_frozen(false);
-    drained.and_then(|()| balances(&client, vip, 2))
+    drained.and_then(|()| balances_to_others(&client, vip, 1))
 }
 
 /// A network is created again with its name and subnet, while a host can't return its address.
@@ -37,7 +37,7 @@ pub fn a_network_with_options_is_replaced(bed: &mut Bed) -> Result<()> {
     bed.service("new", "--network again --mode global", &[], SERVER)?;
     let client = bed.enter(1, "new")?;
     bed.start_agent(2, "")?;
-    balances(&client, bed.vip(1, "new")?, 2)?;
+    balances_to_others(&client, bed.vip(1, "new")?, 1)?;
     remove(bed, "new")?;
     wait_slowly("nothing is left", || Ok(networks(host)? == ["uber-net"]))
 }

@@ -32,6 +32,16 @@ pub fn balances_at(from: &Ns, to: SocketAddr, tasks: usize) -> Result<()> {
     })
 }
 
+/// Waits until a task's connections to its own VIP lead to so many other tasks, or with 0 only to itself.
+pub fn balances_to_others(task: &Ns, vip: IpAddr, others: usize) -> Result<()> {
+    wait_slowly(&format!("{vip} leads to {others} other tasks"), || {
+        let own = served_by(task, SocketAddr::from(([127, 0, 0, 1], 80)))?;
+        let all = (0..50).map(|_| served_by(task, SocketAddr::from((vip, 80))));
+        let mut all = all.collect::<Result<BTreeSet<_>>>()?;
+        Ok(all.remove(&own) == (others == 0) && all.len() == others)
+    })
+}
+
 /// Leaves the network `uber-net`, and a task of `test` on each host.
 pub fn tutorial(bed: &Bed) -> Result<()> {
     let (one, two) = (bed.docker(1), bed.docker(2));
@@ -55,7 +65,7 @@ pub fn tutorial(bed: &Bed) -> Result<()> {
     let hops = one.docker(&format!("exec {first} traceroute -n -m 3 -q 1 -w 2 {ip}"))?;
     ensure!(hops.lines().count() == 2, "{hops}");
     let client = bed.enter(1, "test")?;
-    balances(&client, bed.vip(1, "test")?, bed.dockers.len())?;
+    balances_to_others(&client, bed.vip(1, "test")?, bed.dockers.len() - 1)?;
 
     let outside = &bed.outside;
     Teller::serve(&outside.ns, 7000, "outside")?;
