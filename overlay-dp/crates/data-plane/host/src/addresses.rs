@@ -71,13 +71,6 @@ fn global(message: &AddressMessage) -> Option<Address> {
 
 /// The interface's own address. On a point-to-point link, `Address` is the peer's and `Local` is ours.
 pub(crate) fn address(message: &AddressMessage) -> Option<IpAddr> {
-    let mut found = None;
-    for attribute in &message.attributes {
-        match attribute {
-            AddressAttribute::Local(ip) => return Some(*ip),
-            AddressAttribute::Address(ip) => found = Some(*ip),
-            _ => {}
-        }
-    }
-    found
+    let local = find_attribute!(message.attributes, AddressAttribute::Local(ip) => *ip);
+    local.or_else(|| find_attribute!(message.attributes, AddressAttribute::Address(ip) => *ip))
 }

@@ -150,11 +150,7 @@ impl Netlink {
         let mut found = self.address_messages().await?;
         found.retain(|message| message.header.index == index);
         let address = |message: &AddressMessage| {
-            let address = |attribute: &AddressAttribute| match attribute {
-                AddressAttribute::Address(ip) => Some(*ip),
-                _ => None,
-            };
-            let ip = message.attributes.iter().find_map(address)?;
+            let ip = find_attribute!(message.attributes, AddressAttribute::Address(ip) => *ip)?;
             Some((ip, message.header.prefix_len))
         };
         Ok(found.iter().filter_map(address).collect())
@@ -169,15 +165,9 @@ impl Netlink {
 
 /// The gateway, if this is a default route over the interface.
 fn gateway(route: &RouteMessage, index: u32) -> Option<IpAddr> {
-    let through = |attribute: &RouteAttribute| *attribute == RouteAttribute::Oif(index);
-    if route.header.destination_prefix_length != 0 || !route.attributes.iter().any(through) {
+    let is_over_interface = route.attributes.contains(&RouteAttribute::Oif(index));
+    if route.header.destination_prefix_length != 0 || !is_over_interface {
         return None;
     }
-    route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(address) => ip(address),
-            _ => None,
-        })
+    find_attribute!(route.attributes, RouteAttribute::Gateway(via) => via).and_then(ip)
 }

@@ -90,10 +90,7 @@ fn read(message: &RouteMessage) -> Vec<Route> {
     };
     let has = |wanted: fn(&RouteAttribute) -> bool| message.attributes.iter().any(wanted);
     let routed = has(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)));
-    let metric = message.attributes.iter().find_map(|a| match a {
-        RouteAttribute::Priority(metric) => Some(*metric),
-        _ => None,
-    });
+    let metric = find_attribute!(message.attributes, RouteAttribute::Priority(metric) => *metric);
     interfaces(message)
         .map(|interface| Route {
             to,

@@ -156,30 +156,21 @@ pub(crate) fn route_config(route: &RouteMessage) -> Option<(u32, IpConfig)> {
     {
         return None;
     }
-    let (mut ifindex, mut via) = (None, None);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Oif(index) => ifindex = Some(*index),
-            RouteAttribute::Gateway(gateway) => via = ip(gateway),
-            _ => {}
-        }
-    }
+    let ifindex = find_attribute!(route.attributes, RouteAttribute::Oif(index) => *index)?;
+    let via = find_attribute!(route.attributes, RouteAttribute::Gateway(via) => via).and_then(ip);
     let config = IpConfig::Route {
         to: destination(route)?,
         via,
         is_autoconfigured: matches!(header.protocol, RouteProtocol::Dhcp | RouteProtocol::Ra),
     };
-    Some((ifindex?, config))
+    Some((ifindex, config))
 }
 
 /// Reduces a listed route to what identifies it in a request for its deletion.
 fn route_key(mut route: RouteMessage) -> RouteMessage {
     use RouteAttribute::{Destination, Gateway, NhId, Oif, Priority, Source, Via};
     // The kernel lists the details of a next hop object, but refuses them beside its id.
-    let has_object = route
-        .attributes
-        .iter()
-        .any(|attribute| matches!(attribute, NhId(_)));
+    let has_object = find_attribute!(route.attributes, NhId(id) => id).is_some();
     route.header.flags = RouteFlags::empty();
     route.attributes.retain(|attribute| match attribute {
         Destination(_) | Source(_) | Priority(_) | NhId(_) => true,

@@ -5,6 +5,9 @@
 //! [`Netns`], which holds no file descriptor between calls.
 #![deny(unsafe_code)]
 
+#[macro_use]
+mod attributes;
+
 mod addresses;
 pub mod bpffs;
 pub mod caps;

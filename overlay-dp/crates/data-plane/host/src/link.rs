@@ -136,7 +136,8 @@ impl LinkInfo {
                 LinkAttribute::Controller(index) => link.master = Some(*index),
                 LinkAttribute::Xdp(xdp) => link.xdp = xdp_attachment(xdp),
                 LinkAttribute::LinkInfo(infos) => {
-                    link.kind = infos.iter().find_map(kind).unwrap_or_default();
+                    let kind = find_attribute!(infos, InfoAttribute::Kind(kind) => kind);
+                    link.kind = kind.map(ToString::to_string).unwrap_or_default();
                 }
                 _ => {}
             }
@@ -175,32 +176,16 @@ pub(crate) fn mac(bytes: &[u8]) -> Option<MacAddr> {
     bytes.try_into().ok().map(MacAddr)
 }
 
-fn kind(info: &InfoAttribute) -> Option<String> {
-    match info {
-        InfoAttribute::Kind(kind) => Some(kind.to_string()),
-        _ => None,
-    }
-}
-
 fn xdp_attachment(attributes: &[LinkXdp]) -> Option<XdpAttachment> {
-    let mut mode = None;
-    let mut prog_id = 0;
-    for attribute in attributes {
-        match attribute {
-            LinkXdp::Attached(attached) => {
-                mode = match attached {
-                    XdpAttached::Driver => Some(XdpMode::Native),
-                    XdpAttached::SocketBuffer => Some(XdpMode::Generic),
-                    XdpAttached::Hardware => Some(XdpMode::Hardware),
-                    XdpAttached::Multiple => Some(XdpMode::Multiple),
-                    _ => None,
-                };
-            }
-            LinkXdp::ProgId(id) => prog_id = *id,
-            _ => {}
-        }
-    }
-    mode.map(|mode| XdpAttachment { prog_id, mode })
+    let mode = match find_attribute!(attributes, LinkXdp::Attached(attached) => attached)? {
+        XdpAttached::Driver => XdpMode::Native,
+        XdpAttached::SocketBuffer => XdpMode::Generic,
+        XdpAttached::Hardware => XdpMode::Hardware,
+        XdpAttached::Multiple => XdpMode::Multiple,
+        _ => return None,
+    };
+    let prog_id = find_attribute!(attributes, LinkXdp::ProgId(id) => *id).unwrap_or(0);
+    Some(XdpAttachment { prog_id, mode })
 }
 
 /// Applies the kernel's rules for names, and refuses `%`, which the kernel would take for a template.

@@ -143,8 +143,5 @@ pub(crate) fn usable_mac(message: &NeighbourMessage) -> Option<MacAddr> {
     ) {
         return None;
     }
-    message.attributes.iter().find_map(|a| match a {
-        NeighbourAttribute::LinkLayerAddress(bytes) => mac(bytes),
-        _ => None,
-    })
+    mac(find_attribute!(message.attributes, NeighbourAttribute::LinkLayerAddress(bytes) => bytes)?)
 }

@@ -128,21 +128,10 @@ impl Netlink {
 }
 
 fn vxlan_info(link: &LinkMessage) -> Option<&Vec<InfoVxlan>> {
-    let infos = link.attributes.iter().find_map(|a| match a {
-        LinkAttribute::LinkInfo(infos) => Some(infos),
-        _ => None,
-    })?;
-    infos.iter().find_map(|info| match info {
-        InfoAttribute::Data(InfoData::Vxlan(vxlan)) => Some(vxlan),
-        _ => None,
-    })
+    let infos = find_attribute!(link.attributes, LinkAttribute::LinkInfo(infos) => infos)?;
+    find_attribute!(infos, InfoAttribute::Data(InfoData::Vxlan(vxlan)) => vxlan)
 }
 
 fn vxlan_port(link: &LinkMessage) -> Option<u16> {
-    vxlan_info(link)?
-        .iter()
-        .find_map(|attribute| match attribute {
-            InfoVxlan::Port(port) => Some(*port),
-            _ => None,
-        })
+    find_attribute!(vxlan_info(link)?, InfoVxlan::Port(port) => *port)
 }

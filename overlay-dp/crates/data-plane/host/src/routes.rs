@@ -176,18 +176,15 @@ pub(crate) fn main_unicast(route: &RouteMessage) -> Option<IpNetwork> {
 }
 
 pub(crate) fn destination(route: &RouteMessage) -> Option<IpNetwork> {
-    // A default route has no destination attribute.
-    let mut destination = match route.header.address_family {
-        AddressFamily::Inet => Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        AddressFamily::Inet6 => Some(IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
-        _ => None,
+    let address = find_attribute!(route.attributes, RouteAttribute::Destination(to) => to);
+    let destination = match (address, route.header.address_family) {
+        (Some(address), _) => ip(address)?,
+        // A default route has no destination attribute.
+        (None, AddressFamily::Inet) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        (None, AddressFamily::Inet6) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        (None, _) => return None,
     };
-    for attribute in &route.attributes {
-        if let RouteAttribute::Destination(address) = attribute {
-            destination = ip(address);
-        }
-    }
-    IpNetwork::new(destination?, route.header.destination_prefix_length).ok()
+    IpNetwork::new(destination, route.header.destination_prefix_length).ok()
 }
 
 /// The gateway among the attributes of a route, or of one of its next hops.
@@ -203,14 +200,8 @@ pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
 
 /// The route's MTU in bytes, if it has one.
 pub(crate) fn mtu(route: &RouteMessage) -> Option<u32> {
-    let mut attributes = route.attributes.iter();
-    attributes.find_map(|attribute| match attribute {
-        RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
-            RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-            _ => None,
-        }),
-        _ => None,
-    })
+    let metrics = find_attribute!(route.attributes, RouteAttribute::Metrics(metrics) => metrics)?;
+    find_attribute!(metrics, RouteMetric::Mtu(mtu) => *mtu).filter(|mtu| *mtu > 0)
 }
 
 /// The destination that a rule sends to another table than main, if it names one.

@@ -112,23 +112,12 @@ fn rules_for(subnet: IpNetwork, others: &[RuleMessage]) -> Vec<RoutingRule> {
 }
 
 pub(crate) fn destination(rule: &RuleMessage) -> Option<IpNetwork> {
-    rule.attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Destination(ip) => IpNetwork::new(*ip, rule.header.dst_len).ok(),
-            _ => None,
-        })
+    let ip = find_attribute!(rule.attributes, RuleAttribute::Destination(ip) => *ip)?;
+    IpNetwork::new(ip, rule.header.dst_len).ok()
 }
 
 pub(crate) fn priority_of(rule: &RuleMessage) -> u32 {
-    let priority = rule
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Priority(priority) => Some(*priority),
-            _ => None,
-        });
-    priority.unwrap_or(0)
+    find_attribute!(rule.attributes, RuleAttribute::Priority(priority) => *priority).unwrap_or(0)
 }
 
 fn is_ours(rule: &RuleMessage) -> bool {

@@ -42,14 +42,11 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn shaping_qdisc(&self, ifindex: u32) -> Result<Option<String>> {
-        let qdiscs = self.qdiscs().await?.into_iter();
-        let own = qdiscs.filter(|qdisc| qdisc.header.index.cast_unsigned() == ifindex);
-        Ok(own
-            .flat_map(|qdisc| qdisc.attributes)
-            .find_map(|attribute| match attribute {
-                TcAttribute::Kind(kind) if SHAPING_KINDS.contains(&&*kind) => Some(kind),
-                _ => None,
-            }))
+        let mut qdiscs = self.qdiscs().await?;
+        qdiscs.retain(|qdisc| qdisc.header.index.cast_unsigned() == ifindex);
+        let mut kinds = qdiscs.iter().filter_map(kind_of);
+        let shaping = kinds.find(|kind| SHAPING_KINDS.contains(kind));
+        Ok(shaping.map(str::to_owned))
     }
 
     async fn qdiscs(&self) -> Result<Vec<TcMessage>> {
@@ -62,12 +59,8 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn ingress_redirect(&self, ifindex: u32) -> Result<Option<u32>> {
-        for option in self
-            .ingress_filters(ifindex)
-            .await?
-            .iter()
-            .flat_map(options)
-        {
+        let filters = self.ingress_filters(ifindex).await?;
+        for option in filters.iter().flat_map(options) {
             let TcOption::U32(TcFilterU32Option::Action(actions)) = option else {
                 continue;
             };
@@ -85,20 +78,16 @@ impl Netlink {
 }
 
 pub(crate) fn is_shaper(qdisc: &TcMessage) -> bool {
-    qdisc.header.parent == TcHandle::ROOT
-        && qdisc
-            .attributes
-            .contains(&TcAttribute::Kind("tbf".to_owned()))
+    qdisc.header.parent == TcHandle::ROOT && kind_of(qdisc) == Some("tbf")
+}
+
+fn kind_of(qdisc: &TcMessage) -> Option<&str> {
+    find_attribute!(qdisc.attributes, TcAttribute::Kind(kind) => kind.as_str())
 }
 
 fn options(message: &TcMessage) -> impl Iterator<Item = &TcOption> {
-    message
-        .attributes
-        .iter()
-        .flat_map(|attribute| match attribute {
-            TcAttribute::Options(options) => &options[..],
-            _ => &[],
-        })
+    let options = find_attribute!(message.attributes, TcAttribute::Options(options) => options);
+    options.into_iter().flatten()
 }
 
 /// The netlink crate doesn't know this qdisc, and returns all its options as one.

@@ -57,11 +57,5 @@ impl Netlink {
 }
 
 fn counters(message: &LinkMessage) -> Option<LinkStats> {
-    message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Stats64(stats) => Some(*stats),
-            _ => None,
-        })
+    find_attribute!(message.attributes, LinkAttribute::Stats64(stats) => *stats)
 }

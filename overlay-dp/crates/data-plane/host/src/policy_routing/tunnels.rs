@@ -139,14 +139,6 @@ fn client_like(ip: IpAddr) -> IpAddr {
 
 /// The single address that a rule is for.
 fn source(rule: &RuleMessage) -> Option<IpAddr> {
-    rule.attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RuleAttribute::Source(ip)
-                if ipnetwork::IpNetwork::from(*ip).prefix() == rule.header.src_len =>
-            {
-                Some(*ip)
-            }
-            _ => None,
-        })
+    let ip = find_attribute!(rule.attributes, RuleAttribute::Source(ip) => *ip)?;
+    (ipnetwork::IpNetwork::from(ip).prefix() == rule.header.src_len).then_some(ip)
 }
