@@ -10,7 +10,7 @@ use rtnetlink::sys::protocols::NETLINK_XFRM;
 use rtnetlink::sys::{AsyncSocket as _, SocketAddr, TokioSocket};
 
 use crate::host::wait_for_change;
-use crate::raw_netlink::exchange;
+use crate::raw_netlink::{bytes, exchange};
 use crate::{Error, Result};
 
 /// These are from linux/xfrm.h.
@@ -128,12 +128,12 @@ impl Policy {
             }
         }
         let half = |at: usize| u16::from_be_bytes([info[at], info[at + 1]]);
-        let word = |at: usize| info[at..].first_chunk().copied().map(u32::from_ne_bytes);
+        let word = |at: usize| bytes(info, at).map(u32::from_ne_bytes);
         let family = libc::c_int::from(u16::from_ne_bytes([info[40], info[41]]));
         let network = |at: usize, prefix: u8| {
             let ip = match family {
-                libc::AF_INET => IpAddr::from(*info[at..].first_chunk::<4>()?),
-                _ => IpAddr::from(*info[at..].first_chunk::<16>()?),
+                libc::AF_INET => IpAddr::from(bytes::<4>(info, at)?),
+                _ => IpAddr::from(bytes::<16>(info, at)?),
             };
             IpNetwork::new(ip, prefix).ok()
         };

@@ -57,3 +57,8 @@ pub(crate) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     let end = usize::from(found.length());
     found.into_inner().get(NLA_HEADER_SIZE..end)
 }
+
+/// The field of `N` bytes at an offset in one of the kernel's structures.
+pub(crate) fn bytes<const N: usize>(all: &[u8], at: usize) -> Option<[u8; N]> {
+    all.get(at..)?.first_chunk().copied()
+}

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt as _;
 use overlay_core::policy::RateLimit;
-use rtnetlink::packet_core::{Nla as _, NlasIterator};
+use rtnetlink::packet_core::Nla as _;
 use rtnetlink::packet_route::tc::{
     TcActionAttribute, TcActionMirrorOption, TcActionOption, TcAttribute, TcFilterU32Option,
     TcHandle, TcMessage, TcOption,
 };
 
+use crate::raw_netlink::{attribute, bytes};
 use crate::{Error, Netlink, Result};
 
 /// The qdiscs that limit, delay or rank traffic, and that no distribution sets up by default.
@@ -93,21 +94,12 @@ fn options(message: &TcMessage) -> impl Iterator<Item = &TcOption> {
 /// The netlink crate doesn't know this qdisc, and returns all its options as one.
 fn limit_of(qdisc: &TcMessage) -> Option<RateLimit> {
     let all = options(qdisc).next()?;
-    let mut bytes = vec![0; all.value_len()];
-    all.emit_value(&mut bytes);
-    let find = |kind| {
-        NlasIterator::new(&bytes[..])
-            .map_while(|option| option.ok())
-            .find(|option| option.kind() == kind)
-    };
-    let parameters = find(TCA_TBF_PARMS)?;
-    let word = |at| {
-        Some(u32::from_ne_bytes(
-            *parameters.value().get(at..)?.first_chunk()?,
-        ))
-    };
-    let rate = match find(TCA_TBF_RATE64) {
-        Some(wide) => u64::from_ne_bytes(*wide.value().first_chunk()?),
+    let mut encoded = vec![0; all.value_len()];
+    all.emit_value(&mut encoded);
+    let parameters = attribute(&encoded, TCA_TBF_PARMS)?;
+    let word = |at| bytes(parameters, at).map(u32::from_ne_bytes);
+    let rate = match attribute(&encoded, TCA_TBF_RATE64) {
+        Some(wide) => u64::from_ne_bytes(bytes(wide, 0)?),
         None => word(RATE_AT)?.into(),
     };
     let burst = u128::from(rate) * u128::from(word(BUFFER_AT)?) / TICKS_PER_SECOND;

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use rtnetlink::packet_core::NLM_F_DUMP;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::raw_netlink::{attribute, exchange};
+use crate::raw_netlink::{attribute, bytes, exchange};
 use crate::sockets;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -171,10 +171,6 @@ fn open(message: &[u8]) -> Option<Open> {
         1 => Some(Open::Active),
         _ => None,
     }
-}
-
-fn bytes<const N: usize>(all: &[u8], at: usize) -> Option<[u8; N]> {
-    all.get(at..)?.first_chunk().copied()
 }
 
 #[cfg(test)]
