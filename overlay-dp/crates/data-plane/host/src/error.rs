@@ -295,6 +295,14 @@ impl Error {
         Error::kernel(doing, io_error(cause))
     }
 
+    /// An [`Error::NoInterface`] that suggests no other interfaces.
+    pub(crate) fn no_interface(name: &str) -> Error {
+        Error::NoInterface {
+            name: name.to_owned(),
+            known: Vec::new(),
+        }
+    }
+
     /// Whether the error may pass by itself: at boot, interfaces, their addresses and routes come late.
     pub fn may_pass(&self) -> bool {
         matches!(

@@ -64,10 +64,7 @@ impl Netlink {
     /// Sets a link up, and returns its ifindex.
     pub(crate) async fn start_link(&self, name: &str) -> Result<u32> {
         self.set_up(name).await?;
-        let link = self.link(name).await?.ok_or_else(|| Error::NoInterface {
-            name: name.to_owned(),
-            known: Vec::new(),
-        })?;
-        Ok(link.index)
+        let link = self.link(name).await?;
+        Ok(link.ok_or_else(|| Error::no_interface(name))?.index)
     }
 }

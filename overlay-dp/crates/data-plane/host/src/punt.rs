@@ -43,10 +43,7 @@ impl Netlink {
             None => {
                 self.add_punt_pair(near, far, mtu, queues, owner).await?;
                 let made = self.punt_pair(near, far, owner).await?;
-                made.ok_or_else(|| Error::NoInterface {
-                    name: near.to_owned(),
-                    known: Vec::new(),
-                })?
+                made.ok_or_else(|| Error::no_interface(near))?
             }
         };
         for name in [near, far] {

@@ -84,7 +84,7 @@ fn holder_of<'a>(wanted: IpAddr, spec: &UplinkSpec, all: &'a [Interface]) -> Res
     let Some(name) = &spec.iface else {
         return Err(Error::NotOurAddress(wanted));
     };
-    let named = named(name, all).ok_or_else(|| no_interface(name))?;
+    let named = named(name, all).ok_or_else(|| Error::no_interface(name))?;
     check(&named.link)?;
     Err(Error::NotAddressOf {
         address: wanted,
@@ -124,7 +124,7 @@ fn on_named<'a>(
     }
     let vpn = previous.filter(|it| it.is_vpn);
     let problem = problem.or_else(|| Some(Error::VpnGone(vpn?.holder.clone())));
-    let problem = problem.or_else(|| spec.iface.as_deref().map(no_interface));
+    let problem = problem.or_else(|| spec.iface.as_deref().map(Error::no_interface));
     problem.map_or(Ok(None), Err)
 }
 
@@ -169,13 +169,6 @@ fn check(link: &LinkInfo) -> Result<()> {
 
 fn named<'a>(name: &str, all: &'a [Interface]) -> Option<&'a Interface> {
     all.iter().find(|it| it.link.name == name)
-}
-
-fn no_interface(name: &str) -> Error {
-    Error::NoInterface {
-        name: name.to_owned(),
-        known: Vec::new(),
-    }
 }
 
 impl Interface {
