@@ -170,39 +170,33 @@ impl Netlink {
         for packets in from_published_ports(ip, published) {
             self.rule(SERVED, table, packets).await?;
         }
-        let end = self.handle.rule().add().table_id(0).priority(END);
-        Self::add_rule_for(end.action(RuleAction::Nop), Packets::From(ip)).await?;
+        let end = self.new_rule(END, 0, RuleAction::Nop);
+        Self::add_rule_for(end, Packets::From(ip)).await?;
         let ports = rule_ports(&(1..=u16::MAX)).filter(|_| ip.is_ipv4());
         for protocol in [IpProtocol::Tcp, IpProtocol::Udp] {
-            Self::add_rule_for(
-                self.skip_rule(NOT_SERVED),
-                Packets::FromPorts(ip, protocol, ports),
-            )
-            .await?;
+            let packets = Packets::FromPorts(ip, protocol, ports);
+            Self::add_rule_for(self.skip_rule(NOT_SERVED), packets).await?;
         }
-        let direct = self
-            .handle
-            .rule()
-            .add()
-            .table_id(254)
-            .priority(OWN_FLOW_DIRECT);
-        let direct = with_mark(direct.action(RuleAction::ToTable), OWN_FLOW_MARK);
+        let direct = self.new_rule(OWN_FLOW_DIRECT, 254, RuleAction::ToTable);
+        let direct = with_mark(direct, OWN_FLOW_MARK);
         Self::add_rule_for(direct, Packets::All { ipv6: ip.is_ipv6() }).await
     }
 
     /// A rule that makes packets skip the rest of ours.
     fn skip_rule(&self, priority: u32) -> RuleAddRequest {
-        let rule = self.handle.rule().add().table_id(0).priority(priority);
-        let mut rule = rule.action(RuleAction::Goto);
+        let mut rule = self.new_rule(priority, 0, RuleAction::Goto);
         rule.message_mut().attributes.push(RuleAttribute::Goto(END));
         rule
     }
 
     /// Makes packets look up a routing table.
     async fn rule(&self, priority: u32, table: u32, packets: Packets) -> Result<()> {
+        Self::add_rule_for(self.new_rule(priority, table, RuleAction::ToTable), packets).await
+    }
+
+    fn new_rule(&self, priority: u32, table: u32, action: RuleAction) -> RuleAddRequest {
         let rule = self.handle.rule().add();
-        let rule = rule.table_id(table).priority(priority);
-        Self::add_rule_for(rule.action(RuleAction::ToTable), packets).await
+        rule.table_id(table).priority(priority).action(action)
     }
 
     async fn add_rule_for(mut rule: RuleAddRequest, packets: Packets) -> Result<()> {
@@ -255,20 +249,15 @@ fn with_mark(mut rule: RuleAddRequest, mark: u32) -> RuleAddRequest {
 
 /// The packets from an address and its published ports.
 fn from_published_ports(ip: IpAddr, published: &Published<'_>) -> Vec<Packets> {
-    let tcp = published
-        .tcp_ports
-        .iter()
-        .map(|range| (IpProtocol::Tcp, range));
-    let udp = published
-        .udp_ports
-        .iter()
-        .map(|range| (IpProtocol::Udp, range));
-    let all = tcp.chain(udp).map(|(protocol, range)| {
+    let packets = |protocol, range: &RangeInclusive<u16>| {
         // No rule can name the last port, so a range with it stands for all ports.
         let ports = rule_ports(range).filter(|_| !range.contains(&u16::MAX));
         Packets::FromPorts(ip, protocol, ports)
-    });
-    all.collect()
+    };
+    let (tcp, udp) = (published.tcp_ports.iter(), published.udp_ports.iter());
+    let tcp = tcp.map(|range| packets(IpProtocol::Tcp, range));
+    let udp = udp.map(|range| packets(IpProtocol::Udp, range));
+    tcp.chain(udp).collect()
 }
 
 /// The part of a range that a rule can match. The kernel refuses port 65535.

@@ -81,9 +81,8 @@ impl Netlink {
             - 1;
         if is_diverted {
             for packets in from_published_ports(ip, published) {
-                let rule = self.handle.rule().add().table_id(table).priority(wanted);
-                let replies = with_mark(rule.action(RuleAction::ToTable), 0);
-                Self::add_rule_for(replies, packets).await?;
+                let rule = self.new_rule(wanted, table, RuleAction::ToTable);
+                Self::add_rule_for(with_mark(rule, 0), packets).await?;
             }
         }
         // If these stayed, each start of a VPN would use up more of the priorities before them.
