@@ -1,9 +1,8 @@
 //! Routes that lead a subnet to an interface, without a gateway.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use rtnetlink::AddressMessageBuilder;
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 
 use crate::error::ignore_errnos;
@@ -36,16 +35,9 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel refuses.
     pub async fn remove_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
-        let message = match ip {
-            IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
-                .index(index)
-                .address(ip, prefix)
-                .build(),
-            IpAddr::V6(ip) => AddressMessageBuilder::<Ipv6Addr>::new()
-                .index(index)
-                .address(ip, prefix)
-                .build(),
-        };
+        // Only the request to add an address builds its message for either family.
+        let mut addition = self.handle.address().add(index, ip, prefix);
+        let message = addition.message_mut().clone();
         let deleted = self.handle.address().del(message).execute().await;
         let doing = format!("delete address {ip}/{prefix}");
         ignore_errnos(deleted, &[libc::EADDRNOTAVAIL], doing)

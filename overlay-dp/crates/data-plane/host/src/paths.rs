@@ -8,18 +8,16 @@ use std::net::IpAddr;
 use futures_util::{StreamExt, TryStreamExt};
 use overlay_core::model::MacAddr;
 use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
-};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteNextHopFlags, RouteType,
 };
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::error::ignore_errnos;
 use crate::nexthop::usable_mac;
 use crate::route_lookup::lookup_request;
-use crate::routes::{gateway, mtu};
+use crate::routes::{address_family, gateway, mtu};
 use crate::{Error, Netlink, Result};
 
 /// A path to a VTEP.
@@ -127,12 +125,8 @@ impl Netlink {
 fn neighbour_message(ip: IpAddr, ifindex: u32) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.ifindex = ifindex;
-    let (family, address) = match ip {
-        IpAddr::V4(ip) => (AddressFamily::Inet, NeighbourAddress::Inet(ip)),
-        IpAddr::V6(ip) => (AddressFamily::Inet6, NeighbourAddress::Inet6(ip)),
-    };
-    message.header.family = family;
-    let destination = NeighbourAttribute::Destination(address);
+    message.header.family = address_family(ip.is_ipv6());
+    let destination = NeighbourAttribute::Destination(ip.into());
     message.attributes.push(destination);
     message
 }
