@@ -5,7 +5,7 @@ use rtnetlink::packet_route::route::RouteAttribute;
 
 use crate::addresses::address;
 use crate::routes::{destination, ip};
-use crate::{InterfaceNames, LinkInfo, Netlink, Result};
+use crate::{InterfaceNames, Netlink, Result};
 
 impl Netlink {
     /// A line for each interface, and for each of its addresses.
@@ -15,28 +15,14 @@ impl Netlink {
     pub async fn describe_interfaces(&self) -> Result<String> {
         let addresses = self.address_messages().await?;
         let mut text = String::new();
-        for LinkInfo {
-            index,
-            name,
-            mac,
-            mtu,
-            up,
-            carrier,
-            kind,
-            xdp,
-            ..
-        } in self.links().await?
-        {
-            text += &format!("{index}: {name} {kind} up={up} carrier={carrier} mtu={mtu}");
-            text.extend(mac.map(|mac| format!(" mac={mac}")));
-            text.extend(xdp.map(|xdp| format!(" xdp={:?}", xdp.mode)));
-            for message in addresses
-                .iter()
-                .filter(|message| message.header.index == index)
-            {
-                text.extend(
-                    address(message).map(|ip| format!("\n    {ip}/{}", message.header.prefix_len)),
-                );
+        for link in self.links().await? {
+            text += &format!("{}: {} {}", link.index, link.name, link.kind);
+            text += &format!(" up={} carrier={} mtu={}", link.up, link.carrier, link.mtu);
+            text.extend(link.mac.map(|mac| format!(" mac={mac}")));
+            text.extend(link.xdp.map(|xdp| format!(" xdp={:?}", xdp.mode)));
+            for message in &addresses {
+                let ip = address(message).filter(|_| message.header.index == link.index);
+                text.extend(ip.map(|ip| format!("\n    {ip}/{}", message.header.prefix_len)));
             }
             text.push('\n');
         }

@@ -75,15 +75,12 @@ const _: () = assert!(size_of::<Channels>() == 36);
 const _: () = assert!(size_of::<Value>() == 8);
 const _: () = assert!(size_of::<DriverInfo>() == 196);
 
-mod sealed {
-    /// A request structure for the commands that this module uses. The kernel fills it in completely.
-    ///
-    /// # Safety
-    /// Must be `repr(C)`, at least as large as the kernel's structure for those commands, and valid
-    /// for every bit pattern.
-    pub(super) unsafe trait Request {}
-}
-use sealed::Request;
+/// A request structure for the commands that this module uses. The kernel fills it in completely.
+///
+/// # Safety
+/// Must be `repr(C)`, at least as large as the kernel's structure for those commands, and valid
+/// for every bit pattern.
+unsafe trait Request {}
 
 // SAFETY: `repr(C)` with two u32, the layout of `struct ethtool_value` (asserted to be 8 bytes);
 // every bit pattern is a valid u32.

@@ -43,7 +43,6 @@ impl Netlink {
 
     /// Same as [`Netlink::new`], but the kernel applies the filters in requests for dumps.
     pub(crate) fn filtering() -> Result<Netlink> {
-        use rtnetlink::proto::sys::AsyncSocket as _;
         let runtime = runtime()?;
         let (mut connection, handle) = connect()?;
         let set = connection

@@ -68,7 +68,7 @@ pub fn is_gone(ifindex: u32, name: &str) -> bool {
 }
 
 fn ask_name(ifindex: u32) -> Result<Option<String>> {
-    Ok(InterfaceNames::new()?.get(ifindex)?.map(str::to_owned))
+    InterfaceNames::new()?.current(ifindex)
 }
 
 #[cfg(test)]

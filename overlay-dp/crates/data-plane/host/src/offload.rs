@@ -88,16 +88,11 @@ pub fn set(ifname: &str, offload: Offload, on: bool) -> Result<()> {
         what: offload.name(),
         on,
     };
-    match offload.write(ifname, on) {
-        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => return Err(refused()),
-        Err(e) => {
-            return Err(Error::kernel(
-                format!("set {} of {ifname}", offload.name()),
-                e,
-            ));
-        }
-        Ok(()) => {}
-    }
+    let written = offload.write(ifname, on);
+    written.map_err(|error| match error.raw_os_error() {
+        Some(libc::EOPNOTSUPP) => refused(),
+        _ => Error::kernel(format!("set {} of {ifname}", offload.name()), error),
+    })?;
     if get(ifname, offload)? == on {
         Ok(())
     } else {

@@ -144,17 +144,11 @@ fn parse(line: &str) -> Option<Socket> {
 /// in the CPU's byte order.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| {
-        Some(
-            u32::from_str_radix(ip.get(at..at + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        )
-    };
+    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok();
     let ip = match ip.len() {
-        8 => Ipv4Addr::from(word(0)?).into(),
+        8 => Ipv4Addr::from(word(0)?.to_ne_bytes()).into(),
         32 => {
-            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?].map(u32::to_ne_bytes);
             let bytes: [u8; 16] = words.concat().try_into().ok()?;
             IpAddr::from(Ipv6Addr::from(bytes)).to_canonical()
         }
