@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use overlay_api::Instance;
 use overlay_cli::stack::{StackCommand, print_report};
 use overlay_cli::swarm::{
-    SwarmArgs, SwarmCommand, TestArgs, check_options, print_result, print_status, print_test,
+    SwarmArgs, SwarmCommand, check_options, print_result, print_status, print_test,
 };
 use overlay_swarm::stack::Deployer;
 use overlay_swarm::{Installation, Migration, SelfTest};
@@ -66,8 +66,9 @@ impl Undo {
             Step { .. } => Undo::Task,
             Reset { .. } | Follow { .. } => Undo::Nothing,
             Restart { .. } => Undo::Survey,
-            Install { dry_run: true, .. } | Status { .. } => Undo::Checks,
-            Install { .. } | Uninstall { .. } | Migrate { .. } => Undo::Steps,
+            Install(args) if args.dry_run => Undo::Checks,
+            Status { .. } => Undo::Checks,
+            Install(_) | Uninstall { .. } | Migrate(_) => Undo::Steps,
             Test(_) => Undo::Test,
         }
     }
@@ -104,57 +105,34 @@ async fn run_command(
     test_id: &str,
 ) -> Result<ExitCode> {
     let result = match command {
-        SwarmCommand::Install {
-            image,
-            with_registry_auth,
-            data_path_subnet,
-            reset_options,
-            dry_run,
-            consent,
-            options,
-        } => {
-            check_options(&options)?;
-            let options = (reset_options || !options.is_empty()).then_some(options);
-            overlay_swarm::install(
-                socket,
-                instance,
-                Installation {
-                    image,
-                    options,
-                    subnet: data_path_subnet,
-                    is_dry_run: dry_run,
-                    with_registry_auth,
-                    consent: consent.into(),
-                },
-            )
-            .await
+        SwarmCommand::Install(args) => {
+            check_options(&args.options)?;
+            let replaces_options = args.reset_options || !args.options.is_empty();
+            let installation = Installation {
+                image: args.image,
+                options: replaces_options.then_some(args.options),
+                subnet: args.data_path_subnet,
+                is_dry_run: args.dry_run,
+                with_registry_auth: args.with_registry_auth,
+                consent: args.consent.into(),
+            };
+            overlay_swarm::install(socket, instance, installation).await
         }
         SwarmCommand::Status { wait, timeout } => {
-            let status = overlay_swarm::status(
-                socket,
-                instance,
-                if wait { timeout } else { Duration::ZERO },
-            )
-            .await?;
+            let limit = if wait { timeout } else { Duration::ZERO };
+            let status = overlay_swarm::status(socket, instance, limit).await?;
             return print_status(json, &status).map(|()| ExitCode::SUCCESS);
         }
-        SwarmCommand::Test(TestArgs {
-            nodes,
-            port,
-            no_encryption,
-            image,
-        }) => {
+        SwarmCommand::Test(args) => {
             let test = SelfTest {
-                nodes,
-                image,
-                port,
-                encrypts: !no_encryption,
+                nodes: args.nodes,
+                image: args.image,
+                port: args.port,
+                encrypts: !args.no_encryption,
                 id: test_id.to_owned(),
             };
-            let printed = test
-                .run(socket, instance)
-                .await
-                .and_then(|report| print_test(json, &report));
+            let report = test.run(socket, instance).await;
+            let printed = report.and_then(|report| print_test(json, &report));
             let removed = SelfTest::clean_up(socket, test_id).await;
             return printed.and(removed).map(|()| ExitCode::SUCCESS);
         }
@@ -175,26 +153,16 @@ async fn run_command(
         SwarmCommand::Follow { setting } => {
             overlay_swarm::follow(socket, instance, setting.map(|setting| setting == "on")).await
         }
-        SwarmCommand::Migrate {
-            networks,
-            all: _,
-            ipv6,
-            image,
-            to,
-            pause,
-            subnet,
-            dry_run,
-            consent,
-        } => {
+        SwarmCommand::Migrate(args) => {
             let migration = Migration {
-                networks,
-                adds_ipv6: ipv6,
-                image,
-                driver: to,
-                subnet,
-                pauses: pause,
-                is_dry_run: dry_run,
-                consent: consent.into(),
+                networks: args.networks,
+                adds_ipv6: args.ipv6,
+                image: args.image,
+                driver: args.to,
+                subnet: args.subnet,
+                pauses: args.pause,
+                is_dry_run: args.dry_run,
+                consent: args.consent.into(),
             };
             overlay_swarm::migrate(socket, instance, &migration).await
         }

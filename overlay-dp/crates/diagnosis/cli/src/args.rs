@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use ipnetwork::IpNetwork;
 use overlay_core::model::{Ingress, MacAddr, Multicast, Vni};
 
@@ -156,48 +156,7 @@ pub enum NetworkCommand {
   overlay-dp network create big --subnet 10.40.0.0/16 --multicast snoop
   overlay-dp network create shop --label team=red --label stage=test
   overlay-dp network create six --subnet 2001:db8:1::/64")]
-    Create {
-        /// Name of the network
-        name: String,
-        /// Subnet, IPv4 or IPv6; repeat it for both [default: the next free private /24]
-        #[arg(long = "subnet", value_name = "CIDR")]
-        subnets: Vec<IpNetwork>,
-        /// Gateway of each subnet [default: its first address]
-        #[arg(long = "gateway", value_name = "IP")]
-        gateways: Vec<IpAddr>,
-        /// Part of the subnet from which containers get addresses automatically
-        #[arg(long, value_name = "CIDR")]
-        ip_range: Option<IpNetwork>,
-        /// Add IPv6 to IPv4 [default subnet: a /64 of the cluster's own unique local prefix]
-        #[arg(long)]
-        ipv6: bool,
-        /// VNI, 1 to 16777215 [default: the next free one from 4096 up]
-        #[arg(long, value_parser = parse_vni)]
-        vni: Option<Vni>,
-        /// Isolate the network: no route in or out, and no published ports
-        #[arg(long)]
-        internal: bool,
-        /// Encrypt traffic between hosts (ESP, AES-256-GCM)
-        #[arg(long)]
-        encrypted: bool,
-        /// Docker's spelling of --encrypted: -o encrypted
-        #[arg(short = 'o', long = "opt", value_name = "encrypted[=BOOL]", value_parser = parse_option)]
-        encrypted_options: Vec<bool>,
-        /// How to handle broadcast and multicast: 'snoop' sends multicast to group members only,
-        /// 'flood' sends both to every container, 'off' drops both; ARP and neighbour discovery
-        /// always work [default: snoop, or off for subnets with more than 4096 addresses]
-        #[arg(long, value_name = "snoop|flood|off", value_parser = parse_multicast)]
-        multicast: Option<Multicast>,
-        /// What happens to traffic that no policy matches: see 'policy default'
-        #[arg(long, value_name = "ACTION", default_value = "allow")]
-        policy_default: super::policy::DefaultArg,
-        /// Label of the network, for 'network ls --label'; repeatable
-        #[arg(long = "label", value_name = "NAME[=VALUE]", value_parser = parse_label)]
-        labels: Vec<(String, String)>,
-        /// Whether it may exist already
-        #[command(flatten)]
-        repeat: Repeat,
-    },
+    Create(NetworkCreateArgs),
     /// List networks
     #[command(after_help = "Examples:
   overlay-dp network ls
@@ -261,6 +220,51 @@ pub enum NetworkCommand {
         #[arg(required = true)]
         names: Vec<String>,
     },
+}
+
+/// `network create`
+#[derive(Debug, Args)]
+pub struct NetworkCreateArgs {
+    /// Name of the network
+    pub name: String,
+    /// Subnet, IPv4 or IPv6; repeat it for both [default: the next free private /24]
+    #[arg(long = "subnet", value_name = "CIDR")]
+    pub subnets: Vec<IpNetwork>,
+    /// Gateway of each subnet [default: its first address]
+    #[arg(long = "gateway", value_name = "IP")]
+    pub gateways: Vec<IpAddr>,
+    /// Part of the subnet from which containers get addresses automatically
+    #[arg(long, value_name = "CIDR")]
+    pub ip_range: Option<IpNetwork>,
+    /// Add IPv6 to IPv4 [default subnet: a /64 of the cluster's own unique local prefix]
+    #[arg(long)]
+    pub ipv6: bool,
+    /// VNI, 1 to 16777215 [default: the next free one from 4096 up]
+    #[arg(long, value_parser = parse_vni)]
+    pub vni: Option<Vni>,
+    /// Isolate the network: no route in or out, and no published ports
+    #[arg(long)]
+    pub internal: bool,
+    /// Encrypt traffic between hosts (ESP, AES-256-GCM)
+    #[arg(long)]
+    pub encrypted: bool,
+    /// Docker's spelling of --encrypted: -o encrypted
+    #[arg(short = 'o', long = "opt", value_name = "encrypted[=BOOL]", value_parser = parse_option)]
+    pub encrypted_options: Vec<bool>,
+    /// How to handle broadcast and multicast: 'snoop' sends multicast to group members only,
+    /// 'flood' sends both to every container, 'off' drops both; ARP and neighbour discovery
+    /// always work [default: snoop, or off for subnets with more than 4096 addresses]
+    #[arg(long, value_name = "snoop|flood|off", value_parser = parse_multicast)]
+    pub multicast: Option<Multicast>,
+    /// What happens to traffic that no policy matches: see 'policy default'
+    #[arg(long, value_name = "ACTION", default_value = "allow")]
+    pub policy_default: super::policy::DefaultArg,
+    /// Label of the network, for 'network ls --label'; repeatable
+    #[arg(long = "label", value_name = "NAME[=VALUE]", value_parser = parse_label)]
+    pub labels: Vec<(String, String)>,
+    /// Whether it may exist already
+    #[command(flatten)]
+    pub repeat: Repeat,
 }
 
 /// `container`

@@ -142,35 +142,21 @@ pub fn print_detached(json: bool, detached: &Detached) -> Result<()> {
 async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Result<()> {
     let none = None::<&()>;
     match command {
-        NetworkCommand::Create {
-            name,
-            subnets,
-            gateways,
-            ip_range,
-            ipv6,
-            vni,
-            internal,
-            encrypted,
-            encrypted_options,
-            multicast,
-            policy_default,
-            labels,
-            repeat,
-        } => {
+        NetworkCommand::Create(args) => {
             let spec = NetworkSpec {
-                name,
-                subnets,
-                gateways,
-                ip_range,
-                ipv6,
-                vni,
-                internal,
-                encrypted: encrypted || encrypted_options.contains(&true),
-                multicast,
-                labels: labels.into_iter().collect(),
-                policy_default: policy_default.into(),
+                name: args.name,
+                subnets: args.subnets,
+                gateways: args.gateways,
+                ip_range: args.ip_range,
+                ipv6: args.ipv6,
+                vni: args.vni,
+                internal: args.internal,
+                encrypted: args.encrypted || args.encrypted_options.contains(&true),
+                multicast: args.multicast,
+                labels: args.labels.into_iter().collect(),
+                policy_default: args.policy_default.into(),
             };
-            let made: NetworkInfo = repeat.create(instance, "/v1/networks", &spec).await?;
+            let made: NetworkInfo = args.repeat.create(instance, "/v1/networks", &spec).await?;
             print(json, &made, || {
                 let families = render::families(&made);
                 let families =

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValue, TypedValueParser};
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::{call, get, post};
@@ -52,45 +52,7 @@ Examples:
   overlay-dp policy add smtp --network uber-net --egress --from service:web --to outside --proto tcp --port 25 --action deny
   overlay-dp policy add pay --network uber-net --egress --from service:api --to dns:api.example.com --audit"
     )]
-    Add {
-        /// Name of the policy
-        name: String,
-        /// Network
-        #[arg(long)]
-        network: String,
-        /// Apply the policy to what the --from containers send
-        #[arg(long)]
-        egress: bool,
-        /// Destination of the traffic
-        #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
-        to: Selector,
-        /// Source of the traffic
-        #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
-        from: Selector,
-        /// Protocol [default: any]
-        #[arg(long, value_name = "PROTOCOL", value_parser = ProtocolParser)]
-        proto: Option<PolicyProtocol>,
-        /// Destination ports, such as 80, 8000-8010 or 80,443 with --proto, or 443/tcp
-        #[arg(long = "port", value_name = "PORT", value_parser = unquoted::<PortOption>)]
-        ports: Option<PortOption>,
-        /// What to do with the traffic
-        #[arg(
-            long,
-            value_name = "ACTION",
-            default_value = "allow",
-            ignore_case = true
-        )]
-        action: Action,
-        /// Don't enforce this policy; only report what it would drop
-        #[arg(long)]
-        audit: bool,
-        /// Add the policy even if the service or container that it names doesn't exist yet
-        #[arg(long)]
-        force: bool,
-        /// Whether it may exist already
-        #[command(flatten)]
-        repeat: Repeat,
-    },
+    Add(PolicyAddArgs),
     /// List policies, including those that wait for a removed network to be created again
     #[command(after_help = "Examples:
   overlay-dp policy ls
@@ -151,6 +113,48 @@ Examples:
         #[arg(long)]
         reset: bool,
     },
+}
+
+/// `policy add`
+#[derive(Debug, Args)]
+pub struct PolicyAddArgs {
+    /// Name of the policy
+    name: String,
+    /// Network
+    #[arg(long)]
+    network: String,
+    /// Apply the policy to what the --from containers send
+    #[arg(long)]
+    egress: bool,
+    /// Destination of the traffic
+    #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
+    to: Selector,
+    /// Source of the traffic
+    #[arg(long, value_name = "WHO", default_value = "any", value_parser = unquoted::<Selector>)]
+    from: Selector,
+    /// Protocol [default: any]
+    #[arg(long, value_name = "PROTOCOL", value_parser = ProtocolParser)]
+    proto: Option<PolicyProtocol>,
+    /// Destination ports, such as 80, 8000-8010 or 80,443 with --proto, or 443/tcp
+    #[arg(long = "port", value_name = "PORT", value_parser = unquoted::<PortOption>)]
+    ports: Option<PortOption>,
+    /// What to do with the traffic
+    #[arg(
+        long,
+        value_name = "ACTION",
+        default_value = "allow",
+        ignore_case = true
+    )]
+    action: Action,
+    /// Don't enforce this policy; only report what it would drop
+    #[arg(long)]
+    audit: bool,
+    /// Add the policy even if the service or container that it names doesn't exist yet
+    #[arg(long)]
+    force: bool,
+    /// Whether it may exist already
+    #[command(flatten)]
+    repeat: Repeat,
 }
 
 /// The argument of `policy default`.
@@ -223,38 +227,26 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
     let none = None::<&()>;
     let path = |name: &str| format!("/v1/policies/{}", path_part(name));
     match command {
-        PolicyCommand::Add {
-            name,
-            network,
-            egress,
-            to,
-            from,
-            proto,
-            ports,
-            action,
-            audit,
-            force,
-            repeat,
-        } => {
+        PolicyCommand::Add(args) => {
             let mut ask = PolicyAdd {
-                name,
-                network,
+                name: args.name,
+                network: args.network,
                 rule: PolicyRule {
-                    to,
-                    from,
+                    to: args.to,
+                    from: args.from,
                     protocol: None,
                     ports: None,
-                    action: action.into(),
-                    direction: match egress {
+                    action: args.action.into(),
+                    direction: match args.egress {
                         true => PolicyDirection::Egress,
                         false => PolicyDirection::Ingress,
                     },
-                    audit,
+                    audit: args.audit,
                 },
-                force,
+                force: args.force,
             };
-            ask.rule.set_ports(proto, ports)?;
-            let added: PolicyInfo = repeat.create(instance, "/v1/policies", &ask).await?;
+            ask.rule.set_ports(args.proto, args.ports)?;
+            let added: PolicyInfo = args.repeat.create(instance, "/v1/policies", &ask).await?;
             print(json, &added, || {
                 format!("{} on {}: {}", added.name, added.network, says(&added))
             })

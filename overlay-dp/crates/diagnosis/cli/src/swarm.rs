@@ -48,30 +48,7 @@ Examples:
   overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0
   overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0 -- --metrics"
     )]
-    Install {
-        /// Image of overlay-dp that all nodes can pull, or have loaded
-        #[arg(long, value_name = "REF")]
-        image: String,
-        /// Send the registry credentials from 'docker login' to the nodes
-        #[arg(long)]
-        with_registry_auth: bool,
-        /// Send the containers' traffic between the nodes' addresses in this subnet [default: as before; at first
-        /// Swarm's --data-path-addr, else its --advertise-addr]
-        #[arg(long, value_name = "CIDR")]
-        data_path_subnet: Option<ipnetwork::IpNetwork>,
-        /// Don't keep the options of the last installation
-        #[arg(long)]
-        reset_options: bool,
-        /// Only check the nodes, and say what would change
-        #[arg(long)]
-        dry_run: bool,
-        /// The accepted risks
-        #[command(flatten)]
-        consent: ConsentArgs,
-        /// Options of 'attach' for all agents [default: those of the last installation]
-        #[arg(last = true)]
-        options: Vec<String>,
-    },
+    Install(InstallArgs),
     /// Show each node's agent, version and findings, the networks, and unfinished migrations
     #[command(
         after_help = "It also works from the image while agents are down. The exit status is 1 if a node has findings.
@@ -160,35 +137,7 @@ Examples:
   overlay-dp swarm migrate --to overlay shop_default
   overlay-dp swarm migrate --to overlay --all --pause --accept policies,faults,unchecked"
     )]
-    Migrate {
-        /// Names of the networks in Swarm
-        #[arg(value_name = "NETWORK", required_unless_present = "all")]
-        networks: Vec<String>,
-        /// Move all networks that have the other driver
-        #[arg(long, conflicts_with = "networks")]
-        all: bool,
-        /// New driver
-        #[arg(long, default_value = "overlay-dp:swarm", value_name = "DRIVER", value_parser = ["overlay-dp:swarm", "overlay"])]
-        to: String,
-        /// Stop all services, and start them again: one restart instead of four
-        #[arg(long)]
-        pause: bool,
-        /// New subnet of the network [default: its present one]
-        #[arg(long, value_name = "CIDR")]
-        subnet: Option<ipnetwork::Ipv4Network>,
-        /// Add IPv6, so that published ports serve IPv6 clients
-        #[arg(long)]
-        ipv6: bool,
-        /// Image of overlay-dp for the work on other nodes [default: that of this container, else the installed one]
-        #[arg(long, value_name = "REF")]
-        image: Option<String>,
-        /// Only show the plan, and any problems that would prevent the migration
-        #[arg(long)]
-        dry_run: bool,
-        /// The accepted risks
-        #[command(flatten)]
-        consent: ConsentArgs,
-    },
+    Migrate(MigrateArgs),
     /// Take one step of an installation on this node
     #[command(
         hide = true,
@@ -216,6 +165,65 @@ impl From<ConsentArgs> for Consent {
     fn from(args: ConsentArgs) -> Self {
         Self::new(&args.accept, args.force)
     }
+}
+
+/// The options of `swarm install`.
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// Image of overlay-dp that all nodes can pull, or have loaded
+    #[arg(long, value_name = "REF")]
+    pub image: String,
+    /// Send the registry credentials from 'docker login' to the nodes
+    #[arg(long)]
+    pub with_registry_auth: bool,
+    /// Send the containers' traffic between the nodes' addresses in this subnet [default: as before; at first
+    /// Swarm's --data-path-addr, else its --advertise-addr]
+    #[arg(long, value_name = "CIDR")]
+    pub data_path_subnet: Option<ipnetwork::IpNetwork>,
+    /// Don't keep the options of the last installation
+    #[arg(long)]
+    pub reset_options: bool,
+    /// Only check the nodes, and say what would change
+    #[arg(long)]
+    pub dry_run: bool,
+    /// The accepted risks
+    #[command(flatten)]
+    pub consent: ConsentArgs,
+    /// Options of 'attach' for all agents [default: those of the last installation]
+    #[arg(last = true)]
+    pub options: Vec<String>,
+}
+
+/// The options of `swarm migrate`.
+#[derive(Debug, Args)]
+pub struct MigrateArgs {
+    /// Names of the networks in Swarm
+    #[arg(value_name = "NETWORK", required_unless_present = "all")]
+    pub networks: Vec<String>,
+    /// Move all networks that have the other driver
+    #[arg(long, conflicts_with = "networks")]
+    pub all: bool,
+    /// New driver
+    #[arg(long, default_value = "overlay-dp:swarm", value_name = "DRIVER", value_parser = ["overlay-dp:swarm", "overlay"])]
+    pub to: String,
+    /// Stop all services, and start them again: one restart instead of four
+    #[arg(long)]
+    pub pause: bool,
+    /// New subnet of the network [default: its present one]
+    #[arg(long, value_name = "CIDR")]
+    pub subnet: Option<ipnetwork::Ipv4Network>,
+    /// Add IPv6, so that published ports serve IPv6 clients
+    #[arg(long)]
+    pub ipv6: bool,
+    /// Image of overlay-dp for the work on other nodes [default: that of this container, else the installed one]
+    #[arg(long, value_name = "REF")]
+    pub image: Option<String>,
+    /// Only show the plan, and any problems that would prevent the migration
+    #[arg(long)]
+    pub dry_run: bool,
+    /// The accepted risks
+    #[command(flatten)]
+    pub consent: ConsentArgs,
 }
 
 /// The options of `swarm test`.
