@@ -74,16 +74,13 @@ pub async fn connect(instance: &Instance, args: ConnectArgs) -> Result<Container
     post(instance, "/v1/containers", &request).await
 }
 
-/// Takes the container's interface in that network away.
+/// Takes the container's interface in that network away, or with `None` all its interfaces.
 pub async fn disconnect(
     instance: &Instance,
-    network: String,
     name: String,
+    network: Option<String>,
 ) -> Result<Vec<ContainerInfo>> {
-    let request = ContainerRemove {
-        name,
-        network: Some(network),
-    };
+    let request = ContainerRemove { name, network };
     call(instance, Method::DELETE, "/v1/containers", Some(&request)).await
 }
 

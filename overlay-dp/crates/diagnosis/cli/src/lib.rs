@@ -50,12 +50,13 @@ use clap::FromArgMatches as _;
 use hyper::Method;
 use overlay_api::client::{call, get, post};
 use overlay_api::{
-    ContainerInfo, ContainerRemove, Detach, Detached, FdbAdd, FdbRemove, FdbRow, Instance,
-    NetworkDetail, NetworkInfo, Status, VtepInfo,
+    ContainerInfo, Detach, Detached, FdbAdd, FdbRemove, FdbRow, Instance, NetworkDetail,
+    NetworkInfo, Status, VtepInfo,
 };
 use overlay_core::cluster_state::NetworkSpec;
 use overlay_core::model::is_same_name;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use args::{Cli, Command, ContainerCommand, FdbCommand, NetworkCommand, VtepCommand};
 use attach::DetachArgs;
@@ -140,7 +141,6 @@ pub fn print_detached(json: bool, detached: &Detached) -> Result<()> {
 }
 
 async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Result<()> {
-    let none = None::<&()>;
     match command {
         NetworkCommand::Create(args) => {
             let spec = NetworkSpec {
@@ -204,17 +204,14 @@ async fn network(instance: &Instance, json: bool, command: NetworkCommand) -> Re
             print(json, &added, || render::container_added(&added))
         }
         NetworkCommand::Disconnect { network, container } => {
-            let gone = connect::disconnect(instance, network, container).await?;
+            let gone = connect::disconnect(instance, container, Some(network)).await?;
             print(json, &gone, || {
                 lines(&gone, |c| format!("{} ({})", c.name, c.network))
             })
         }
         NetworkCommand::Prune(args) => prune::prune(instance, json, args).await,
         NetworkCommand::Rm { names } => {
-            let ask = async |name: &String| {
-                let path = format!("/v1/networks/{}", path_part(name));
-                call(instance, Method::DELETE, &path, none).await
-            };
+            let ask = async |name: &String| delete(instance, "networks", name).await;
             let gone: Batch<NetworkInfo> = Batch::of(&names, ask).await;
             gone.print(json, |gone| lines(gone, |network| network.name.clone()))
         }
@@ -230,13 +227,7 @@ async fn container(instance: &Instance, json: bool, command: ContainerCommand) -
             print(json, &added, || render::container_added(&added))
         }
         ContainerCommand::Rm { names, network } => {
-            let ask = async |name| {
-                let request = ContainerRemove {
-                    name,
-                    network: network.clone(),
-                };
-                call(instance, Method::DELETE, "/v1/containers", Some(&request)).await
-            };
+            let ask = async |name| connect::disconnect(instance, name, network.clone()).await;
             let gone: Batch<Vec<ContainerInfo>> = Batch::of(names, ask).await;
             gone.concat().print(json, |gone| {
                 lines(gone, |c| format!("{} ({})", c.name, c.network))
@@ -324,6 +315,12 @@ fn has_label(network: &NetworkInfo, wanted: &str) -> bool {
 async fn network_detail(instance: &Instance, name: &str) -> Result<NetworkDetail> {
     let path = format!("/v1/networks/{}", path_part(name));
     get(instance, &path).await
+}
+
+/// Removes the object with this name from a collection, such as `networks`.
+async fn delete<A: DeserializeOwned>(instance: &Instance, kind: &str, name: &str) -> Result<A> {
+    let path = format!("/v1/{kind}/{}", path_part(name));
+    call(instance, Method::DELETE, &path, None::<&()>).await
 }
 
 /// One line of text for each.

@@ -22,7 +22,7 @@ use super::batch::Batch;
 use super::listing::Listing;
 use super::render::table;
 use super::repeat::Repeat;
-use super::{lines, path_part, print};
+use super::{delete, lines, path_part, print};
 
 /// The verbs.
 #[derive(Debug, Subcommand)]
@@ -224,7 +224,6 @@ impl From<Action> for policy::PolicyAction {
 }
 
 pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyCommand) -> Result<()> {
-    let none = None::<&()>;
     let path = |name: &str| format!("/v1/policies/{}", path_part(name));
     match command {
         PolicyCommand::Add(args) => {
@@ -263,7 +262,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
             found.print(json, rows)
         }
         PolicyCommand::Rm { names } => {
-            let ask = async |name: &String| call(instance, Method::DELETE, &path(name), none).await;
+            let ask = async |name: &String| delete(instance, "policies", name).await;
             let gone: Batch<PolicyInfo> = Batch::of(&names, ask).await;
             gone.print(json, |gone| lines(gone, |policy| policy.name.clone()))
         }
@@ -274,7 +273,7 @@ pub(super) async fn policy(instance: &Instance, json: bool, command: PolicyComma
         } => {
             let method = if reset { Method::DELETE } else { Method::GET };
             let path = format!("/v1/networks/{}/audit", path_part(&network));
-            let found: Suggestions = call(instance, method, &path, none).await?;
+            let found: Suggestions = call(instance, method, &path, None::<&()>).await?;
             print(json, &found, || match labels {
                 _ if found.policies.is_empty() => {
                     "# no connections were seen in audit mode".to_owned()

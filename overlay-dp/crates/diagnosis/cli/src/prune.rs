@@ -5,13 +5,12 @@ use std::io::{IsTerminal as _, Write as _};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use hyper::Method;
-use overlay_api::client::{call, get};
+use overlay_api::client::get;
 use overlay_api::services::ServiceDetail;
 use overlay_api::{InUse, Instance, NetworkInfo};
 
 use super::batch::Batch;
-use super::{has_label, lines, network_detail, path_part};
+use super::{delete, has_label, lines, network_detail};
 
 /// `network prune`
 #[derive(Debug, Args)]
@@ -29,7 +28,6 @@ pub struct PruneArgs {
 
 /// Removes the networks that nothing uses on any host.
 pub async fn prune(instance: &Instance, json: bool, args: PruneArgs) -> Result<()> {
-    let none = None::<&()>;
     let networks: Vec<NetworkInfo> = get(instance, "/v1/networks").await?;
     let services: Vec<ServiceDetail> = get(instance, "/v1/services").await?;
     let served: BTreeSet<&str> = services
@@ -52,8 +50,7 @@ pub async fn prune(instance: &Instance, json: bool, args: PruneArgs) -> Result<(
         return Ok(());
     }
     let ask = async |name: &String| {
-        let path = format!("/v1/networks/{}", path_part(name));
-        match call(instance, Method::DELETE, &path, none).await {
+        match delete(instance, "networks", name).await {
             // Only the managers know what else holds a network: Docker, or 'attach --connect'.
             Err(error) if error.is::<InUse>() => Ok(Vec::new()),
             removed => removed.map(|network| vec![network]),

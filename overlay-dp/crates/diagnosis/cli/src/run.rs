@@ -9,15 +9,14 @@ use std::process::{ExitCode, ExitStatus};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
-use hyper::Method;
-use overlay_api::client::{call, post};
-use overlay_api::{ContainerInfo, ContainerRemove, Instance, NetnsSpec, resolv_conf};
+use overlay_api::client::post;
+use overlay_api::{ContainerInfo, Instance, NetnsSpec, resolv_conf};
 use rustix::process::Signal;
-use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::add::EndpointArgs;
+use super::connect::disconnect;
 use crate::plugins::network;
 use namespaces::{Namespaces, Process};
 
@@ -82,11 +81,7 @@ pub async fn run(instance: &Instance, args: RunArgs) -> Result<ExitCode> {
     };
     let outcome = outcome.await;
     // It may be gone already, or the agent: the next one finds that.
-    let gone = ContainerRemove {
-        name: added.name,
-        network: Some(added.network),
-    };
-    let _ = call::<_, Value>(instance, Method::DELETE, "/v1/containers", Some(&gone)).await;
+    let _ = disconnect(instance, added.name, Some(added.network)).await;
     outcome
 }
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use hyper::Method;
 use overlay_api::admin::TokenRequest;
-use overlay_api::client::{call, get, post};
+use overlay_api::client::{get, post};
 use overlay_api::tokens::{LimitedTokenInfo, NewToken, TokenCreate};
 use overlay_api::{Instance, TokenInfo};
 use time::OffsetDateTime;
@@ -15,7 +14,7 @@ use super::batch::Batch;
 use super::listing::Listing;
 use super::render::table;
 use super::repeat::Repeat;
-use super::{lines, path_part, print};
+use super::{delete, lines, print};
 
 /// The longest time that a token may be valid.
 const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -82,7 +81,6 @@ Examples:
 }
 
 pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand) -> Result<()> {
-    let none = None::<&()>;
     match command {
         TokenCommand::Show { manager } => permanent(instance, json, manager, false).await,
         TokenCommand::Rotate { manager } => permanent(instance, json, manager, true).await,
@@ -108,10 +106,7 @@ pub(super) async fn token(instance: &Instance, json: bool, command: TokenCommand
             listing.print(json, &all, |token| token.id.clone(), tokens)
         }
         TokenCommand::Rm { ids } => {
-            let ask = async |id: &String| {
-                let path = format!("/v1/tokens/{}", path_part(id));
-                call(instance, Method::DELETE, &path, none).await
-            };
+            let ask = async |id: &String| delete(instance, "tokens", id).await;
             let gone: Batch<String> = Batch::of(&ids, ask).await;
             gone.print(json, |gone| lines(gone, String::clone))
         }
