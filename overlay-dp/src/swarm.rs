@@ -199,9 +199,5 @@ pub async fn check_stack(instance: &Instance, json: bool, command: StackCommand)
         overlay_swarm::stack::check(&compose_files, deployer, stack, docker_socket, instance)
             .await?;
     print_report(json, &report)?;
-    match report.mistakes.len() {
-        0 => Ok(()),
-        1 => bail!("1 mistake"),
-        count => bail!("{count} mistakes"),
-    }
+    overlay_cli::fail_if_any(report.mistakes.len(), "mistake")
 }

@@ -5,7 +5,7 @@ mod report;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use overlay_api::Instance;
 use overlay_api::admin::HostInfo;
@@ -15,8 +15,8 @@ use overlay_api::doctor::{Check, Level};
 use overlay_api::findings::{Finding, check_host};
 
 use super::attach::AttachArgs;
-use super::print;
 use super::verify::{ONE_HOST, request_all};
+use super::{fail_if_any, print};
 
 pub use machine::{clock, plugins};
 
@@ -148,15 +148,8 @@ pub async fn finish(
     if let Some(path) = &args.report {
         report::write(path, &text, &parts)?;
     }
-    match checks
-        .iter()
-        .filter(|it| it.level == Level::Problem)
-        .count()
-    {
-        0 => Ok(()),
-        1 => bail!("1 problem"),
-        count => bail!("{count} problems"),
-    }
+    let problems = checks.iter().filter(|check| check.level == Level::Problem);
+    fail_if_any(problems.count(), "problem")
 }
 
 fn render(checks: &[Check]) -> String {

@@ -45,7 +45,7 @@ pub mod visible;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::FromArgMatches as _;
 use hyper::Method;
 use overlay_api::client::{call, get, post};
@@ -326,6 +326,18 @@ async fn delete<A: DeserializeOwned>(instance: &Instance, kind: &str, name: &str
 /// One line of text for each.
 fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> String {
     all.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Ends a check that has found `count` faults. `noun` is its word for one.
+///
+/// # Errors
+/// Returns an error with that number, unless it is 0.
+pub fn fail_if_any(count: usize, noun: &str) -> Result<()> {
+    match count {
+        0 => Ok(()),
+        1 => bail!("1 {noun}"),
+        _ => bail!("{count} {noun}s"),
+    }
 }
 
 /// Prints an error, in one line on standard error.

@@ -8,7 +8,7 @@ use overlay_api::client::post;
 use overlay_api::findings::Finding;
 
 use super::visible::visible;
-use super::{podman, print, render};
+use super::{fail_if_any, podman, print, render};
 
 /// The last line without `--all-hosts`.
 pub const ONE_HOST: &str = "Only this host was checked: on a manager, add --all-hosts.";
@@ -68,9 +68,6 @@ fn describe(host: &HostFindings) -> String {
 }
 
 fn fail_for<'a>(findings: impl Iterator<Item = &'a Finding>) -> Result<()> {
-    match findings.filter(|finding| !finding.repaired).count() {
-        0 => Ok(()),
-        1 => bail!("1 difference"),
-        count => bail!("{count} differences"),
-    }
+    let left = findings.filter(|finding| !finding.repaired);
+    fail_if_any(left.count(), "difference")
 }
