@@ -7,8 +7,6 @@ mod state;
 mod tests;
 
 use std::io::IsTerminal as _;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -119,7 +117,7 @@ async fn follow(
     first: Overview,
     terminal: &mut ratatui::DefaultTerminal,
 ) -> Result<()> {
-    let (mut keys, _reader) = read_keys();
+    let mut keys = read_keys();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let mut snapshot = Snapshot::new(&first, None);
@@ -154,13 +152,11 @@ async fn follow(
     }
 }
 
-/// Starts a thread that reads keys until the returned [`Stop`] is dropped.
-fn read_keys() -> (mpsc::Receiver<Event>, Stop) {
+/// Starts a thread that reads keys until the returned receiver is dropped.
+fn read_keys() -> mpsc::Receiver<Event> {
     let (sender, keys) = mpsc::channel(16);
-    let stop = Arc::new(AtomicBool::new(false));
-    let stopped = Arc::clone(&stop);
     std::thread::spawn(move || {
-        while !stopped.load(Ordering::Relaxed) {
+        while !sender.is_closed() {
             let read = match event::poll(Duration::from_millis(100)) {
                 Ok(false) => continue,
                 Ok(true) => event::read(),
@@ -172,13 +168,5 @@ fn read_keys() -> (mpsc::Receiver<Event>, Stop) {
             }
         }
     });
-    (keys, Stop(stop))
-}
-
-struct Stop(Arc<AtomicBool>);
-
-impl Drop for Stop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
+    keys
 }
