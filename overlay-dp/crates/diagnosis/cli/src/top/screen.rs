@@ -1,12 +1,12 @@
 //! The screen. 80 columns and 24 lines are enough.
 
+use clap::ValueEnum as _;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Paragraph, Row, Table};
 
-use super::Sort;
 use super::model::{Snapshot, drop_cells, endpoint_cells, network_cells, vtep_cells};
 use super::state::State;
 
@@ -109,10 +109,11 @@ fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &m
         ("DROP", Constraint::Length(4)),
     ];
     let network = state.network.as_deref().unwrap_or("all networks");
+    let sort = state.sort.to_possible_value().unwrap_or_default();
     let mut title = format!(
         "endpoints of {network} ({}), by {}",
         shown.endpoints.len(),
-        sort_name(state.sort)
+        sort.get_name()
     );
     if state.reversed {
         title += ", reversed";
@@ -121,17 +122,6 @@ fn draw_endpoints(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot, state: &m
         title += &format!(", with '{}'", state.filter);
     }
     draw_table(frame, area, title, columns, rows);
-}
-
-fn sort_name(sort: Sort) -> &'static str {
-    match sort {
-        Sort::Rate => "rate",
-        Sort::Rx => "rx",
-        Sort::Tx => "tx",
-        Sort::Name => "name",
-        Sort::Network => "network",
-        Sort::Host => "host",
-    }
 }
 
 fn draw_networks(frame: &mut Frame<'_>, area: Rect, shown: &Snapshot) {

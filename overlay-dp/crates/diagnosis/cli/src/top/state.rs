@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::ValueEnum as _;
 use crossterm::event::{Event, KeyCode, KeyEventKind, KeyModifiers};
 
 use super::Sort;
@@ -125,14 +126,8 @@ impl State {
 }
 
 fn next_sort(sort: Sort) -> Sort {
-    match sort {
-        Sort::Rate => Sort::Rx,
-        Sort::Rx => Sort::Tx,
-        Sort::Tx => Sort::Name,
-        Sort::Name => Sort::Network,
-        Sort::Network => Sort::Host,
-        Sort::Host => Sort::Rate,
-    }
+    let all = Sort::value_variants();
+    all[(sort as usize + 1) % all.len()]
 }
 
 /// The next choice: all networks first, then each one in turn.
