@@ -1,7 +1,6 @@
 //! What `top` shows: a snapshot, with the rates since the previous one.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write as _;
 
 use overlay_api::overview::{Overview, PortTraffic};
 use overlay_api::{DataPath, VtepInfo};
@@ -217,50 +216,30 @@ impl Snapshot {
 
     /// The whole snapshot as text, for output that is not a terminal.
     pub fn text(&self) -> String {
-        let mut text = format!("{}\n{}\n", self.head(), self.totals());
-        let mut part = |title: &str, table: String| {
-            let _ = write!(text, "\n{title}:\n{table}\n");
-        };
-        part(
-            "VTEPs",
-            table(
-                [
-                    "HOST",
-                    "ADDRESS",
-                    "STATE",
-                    "DATA PATH",
-                    "LATENCY",
-                    "P99",
-                    "LOSS",
-                    "PATH MTU",
-                ],
-                self.vteps.iter().map(vtep_cells),
-            ),
-        );
-        part(
-            "networks",
-            table(
-                ["NAME", "ENDPOINTS", "RX", "TX"],
-                self.networks.iter().map(network_cells),
-            ),
-        );
-        part(
-            "endpoints",
-            table(
-                [
-                    "NAME", "NETWORK", "IP", "HOST", "RX", "TX", "RX PPS", "TX PPS", "DROPPED",
-                ],
-                self.endpoints.iter().map(endpoint_cells),
-            ),
-        );
-        part(
-            "drops",
-            table(
-                ["REASON", "TOTAL", "PER SECOND"],
-                self.drops.iter().map(drop_cells),
-            ),
-        );
-        text
+        let header = [
+            "HOST",
+            "ADDRESS",
+            "STATE",
+            "DATA PATH",
+            "LATENCY",
+            "P99",
+            "LOSS",
+            "PATH MTU",
+        ];
+        let vteps = table(header, self.vteps.iter().map(vtep_cells));
+        let header = ["NAME", "ENDPOINTS", "RX", "TX"];
+        let networks = table(header, self.networks.iter().map(network_cells));
+        let header = [
+            "NAME", "NETWORK", "IP", "HOST", "RX", "TX", "RX PPS", "TX PPS", "DROPPED",
+        ];
+        let endpoints = table(header, self.endpoints.iter().map(endpoint_cells));
+        let header = ["REASON", "TOTAL", "PER SECOND"];
+        let drops = table(header, self.drops.iter().map(drop_cells));
+        let (head, totals) = (self.head(), self.totals());
+        format!(
+            "{head}\n{totals}\n\nVTEPs:\n{vteps}\n\nnetworks:\n{networks}\n\n\
+             endpoints:\n{endpoints}\n\ndrops:\n{drops}\n"
+        )
     }
 
     /// The first line: this host, and the cluster's state.
