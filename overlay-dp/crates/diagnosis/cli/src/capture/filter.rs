@@ -36,22 +36,6 @@ pub enum Filter {
     Port(Option<End>, u16),
     /// Packets with this MAC at either end.
     Ether(MacAddr),
-    /// Packets of this protocol.
-    Kind(Kind),
-}
-
-/// Source or destination of a packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// The sender.
-    Source,
-    /// The receiver.
-    Destination,
-}
-
-/// A protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
     /// IPv4 address resolution.
     Arp,
     /// IPv4.
@@ -66,6 +50,15 @@ pub enum Kind {
     Icmp,
     /// ICMP of IPv6.
     Icmp6,
+}
+
+/// Source or destination of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// The sender.
+    Source,
+    /// The receiver.
+    Destination,
 }
 
 impl Filter {
@@ -122,7 +115,13 @@ impl Filter {
             Filter::Ether(mac) => {
                 frame.get(..6) == Some(&mac.0) || frame.get(6..12) == Some(&mac.0)
             }
-            Filter::Kind(kind) => is_kind(*kind, packet),
+            Filter::Arp => matches!(packet.net, Some(LaxNetSlice::Arp(_))),
+            Filter::Ip => matches!(packet.net, Some(LaxNetSlice::Ipv4(_))),
+            Filter::Ip6 => matches!(packet.net, Some(LaxNetSlice::Ipv6(_))),
+            Filter::Tcp => matches!(packet.transport, Some(TransportSlice::Tcp(_))),
+            Filter::Udp => matches!(packet.transport, Some(TransportSlice::Udp(_))),
+            Filter::Icmp => matches!(packet.transport, Some(TransportSlice::Icmpv4(_))),
+            Filter::Icmp6 => matches!(packet.transport, Some(TransportSlice::Icmpv6(_))),
         }
     }
 }
@@ -167,18 +166,6 @@ fn ports(packet: &LaxSlicedPacket<'_>) -> [Option<u16>; 2] {
         Some(TransportSlice::Tcp(tcp)) => [Some(tcp.source_port()), Some(tcp.destination_port())],
         Some(TransportSlice::Udp(udp)) => [Some(udp.source_port()), Some(udp.destination_port())],
         _ => [None, None],
-    }
-}
-
-fn is_kind(kind: Kind, packet: &LaxSlicedPacket<'_>) -> bool {
-    match kind {
-        Kind::Arp => matches!(packet.net, Some(LaxNetSlice::Arp(_))),
-        Kind::Ip => matches!(packet.net, Some(LaxNetSlice::Ipv4(_))),
-        Kind::Ip6 => matches!(packet.net, Some(LaxNetSlice::Ipv6(_))),
-        Kind::Tcp => matches!(packet.transport, Some(TransportSlice::Tcp(_))),
-        Kind::Udp => matches!(packet.transport, Some(TransportSlice::Udp(_))),
-        Kind::Icmp => matches!(packet.transport, Some(TransportSlice::Icmpv4(_))),
-        Kind::Icmp6 => matches!(packet.transport, Some(TransportSlice::Icmpv6(_))),
     }
 }
 
@@ -253,35 +240,30 @@ impl<'w> Parser<'w> {
             None
         };
         let word = self.next("a word such as 'host', 'port' or 'tcp'")?;
-        let kind = match word {
+        Ok(match word {
             "host" => {
                 let ip: IpAddr = parse(self.next("an address")?, "an address")?;
-                return Ok(Filter::Net(end, IpNetwork::from(ip)));
+                Filter::Net(end, IpNetwork::from(ip))
             }
             "net" => {
                 let net = parse(self.next("a subnet")?, "a subnet such as 10.0.0.0/24")?;
-                return Ok(Filter::Net(end, net));
+                Filter::Net(end, net)
             }
-            "port" => return Ok(Filter::Port(end, parse(self.next("a port")?, "a port")?)),
-            _ if end.is_some() => {
-                bail!("filter: expected 'host', 'net' or 'port', not '{word}'")
-            }
-            "ether" if self.take("host") => {
-                return Ok(Filter::Ether(parse(self.next("a MAC")?, "a MAC")?));
-            }
-            "arp" => Kind::Arp,
-            "ip" => Kind::Ip,
-            "ip6" => Kind::Ip6,
-            "tcp" => Kind::Tcp,
-            "udp" => Kind::Udp,
-            "icmp" => Kind::Icmp,
-            "icmp6" => Kind::Icmp6,
+            "port" => Filter::Port(end, parse(self.next("a port")?, "a port")?),
+            _ if end.is_some() => bail!("filter: expected 'host', 'net' or 'port', not '{word}'"),
+            "ether" if self.take("host") => Filter::Ether(parse(self.next("a MAC")?, "a MAC")?),
+            "arp" => Filter::Arp,
+            "ip" => Filter::Ip,
+            "ip6" => Filter::Ip6,
+            "tcp" => Filter::Tcp,
+            "udp" => Filter::Udp,
+            "icmp" => Filter::Icmp,
+            "icmp6" => Filter::Icmp6,
             _ => bail!(
                 "filter: unknown word '{word}': use host, net, port (each also after src or dst), \
                  tcp, udp, icmp, icmp6, arp, ip, ip6, ether host, and, or, not, ( )"
             ),
-        };
-        Ok(Filter::Kind(kind))
+        })
     }
 }
 
