@@ -138,24 +138,15 @@ fn addresses(packet: &LaxSlicedPacket<'_>) -> [Option<IpAddr>; 2] {
     match &packet.net {
         Some(LaxNetSlice::Ipv4(ip)) => {
             let header = ip.header();
-            [
-                Some(header.source_addr().into()),
-                Some(header.destination_addr().into()),
-            ]
+            [header.source_addr(), header.destination_addr()].map(|ip| Some(IpAddr::V4(ip)))
         }
         Some(LaxNetSlice::Ipv6(ip)) => {
             let header = ip.header();
-            [
-                Some(header.source_addr().into()),
-                Some(header.destination_addr().into()),
-            ]
+            [header.source_addr(), header.destination_addr()].map(|ip| Some(IpAddr::V6(ip)))
         }
         Some(LaxNetSlice::Arp(arp)) => {
             let ip = |bytes: &[u8]| <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-            [
-                ip(arp.sender_protocol_addr()),
-                ip(arp.target_protocol_addr()),
-            ]
+            [arp.sender_protocol_addr(), arp.target_protocol_addr()].map(ip)
         }
         None => [None, None],
     }
