@@ -358,13 +358,9 @@ pub fn complain(json: bool, error: &anyhow::Error) {
 fn print<T: Serialize>(json: bool, value: &T, text: impl FnOnce() -> String) -> Result<()> {
     use std::io::Write as _;
     let out = if json {
-        serde_json::to_string_pretty(value)?
+        visible_json(&serde_json::to_string_pretty(value)?).into_owned()
     } else {
-        text()
-    };
-    let out = match json {
-        true => visible_json(&out),
-        false => visible(&out, &['\n']),
+        visible(&text(), &['\n']).into_owned()
     };
     ignore_broken_pipe(writeln!(std::io::stdout(), "{}", out.trim_end()))
 }

@@ -140,13 +140,11 @@ fn labels(n: &NetworkInfo) -> String {
         true => name.clone(),
         false => format!("{name}={value}"),
     };
-    match n.labels.is_empty() {
-        true => String::new(),
-        false => {
-            let labels: Vec<String> = n.labels.iter().map(one).collect();
-            format!("\n  labels    {}", list(&labels))
-        }
+    if n.labels.is_empty() {
+        return String::new();
     }
+    let labels: Vec<String> = n.labels.iter().map(one).collect();
+    format!("\n  labels    {}", list(&labels))
 }
 
 /// How broadcast and multicast are handled, and why.

@@ -28,9 +28,8 @@ pub fn hide() {
 }
 
 /// Separates the token from the other arguments.
-fn split(args: impl Iterator<Item = OsString>) -> (Vec<OsString>, Option<OsString>) {
+fn split(mut args: impl Iterator<Item = OsString>) -> (Vec<OsString>, Option<OsString>) {
     let (mut others, mut token) = (Vec::new(), None);
-    let mut args = args;
     while let Some(arg) = args.next() {
         if arg == OsStr::new("--token") {
             token = args.next();

@@ -15,9 +15,9 @@ use crate::render::families;
 /// How to create the network if it doesn't exist. All hosts may have the same configuration: the
 /// first one that needs the network creates it.
 #[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub struct Make {
     /// Whether to create the network even without a `subnet`. The managers then choose one.
-    #[serde(default)]
     pub create: bool,
     /// The subnet. If it is set, the network may be created.
     pub subnet: Option<IpNetwork>,
@@ -29,13 +29,10 @@ pub struct Make {
     #[serde(rename = "ipRange")]
     pub ip_range: Option<IpNetwork>,
     /// Whether the network also gets an IPv6 subnet.
-    #[serde(default)]
     pub ipv6: bool,
     /// Whether the network has no way out.
-    #[serde(default)]
     pub internal: bool,
     /// Whether traffic between hosts is encrypted.
-    #[serde(default)]
     pub encrypted: bool,
     /// How the network handles broadcast and multicast.
     pub multicast: Option<Multicast>,

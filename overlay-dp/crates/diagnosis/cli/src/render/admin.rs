@@ -135,7 +135,7 @@ pub fn cluster(c: &ClusterInfo) -> String {
             c.silent.join(", ")
         ),
     };
-    let problems = cluster_problems(&c.problems);
+    let problems = String::from_iter(c.problems.iter().map(|text| format!("\nPROBLEM    {text}")));
     let backup = c.backup.as_ref().map_or_else(String::new, |backup| {
         let (hours, minutes) = (backup.age_s / 3600, backup.age_s / 60 % 60);
         format!(
@@ -171,14 +171,6 @@ pub fn cluster(c: &ClusterInfo) -> String {
         leader.map_or("unknown", |m| m.name.as_str()),
         hosts(&c.managers),
     )
-}
-
-/// A line for each of these problems, each after a line break.
-fn cluster_problems(problems: &[String]) -> String {
-    problems
-        .iter()
-        .map(|it| format!("\nPROBLEM    {it}"))
-        .collect()
 }
 
 /// `verify`

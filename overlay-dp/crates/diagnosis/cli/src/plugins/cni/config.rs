@@ -322,14 +322,10 @@ impl Config {
 
     /// The requested MAC, from the `mac` capability or else from `CNI_ARGS`.
     pub fn mac(&self, args: &Args) -> Result<Option<MacAddr>> {
-        let asked = self.runtime_config.mac.clone();
-        let asked = asked.or_else(|| args.get("MAC").map(str::to_owned));
-        let asked = asked.filter(|mac| !mac.is_empty());
-        let parsed = asked
-            .map(|mac| mac.to_ascii_lowercase().parse())
-            .transpose();
-        parsed
-            .map_err(|error: overlay_core::model::ModelError| Error::new(CONFIG, error.to_string()))
+        let asked = self.runtime_config.mac.as_deref().or(args.get("MAC"));
+        let parse = |mac: &str| mac.to_ascii_lowercase().parse::<MacAddr>();
+        let parsed = asked.filter(|mac| !mac.is_empty()).map(parse).transpose();
+        parsed.map_err(|error| Error::new(CONFIG, error.to_string()))
     }
 }
 
@@ -393,11 +389,7 @@ impl Container {
     }
 
     fn check(&self) -> Result<()> {
-        let first = self
-            .id
-            .bytes()
-            .next()
-            .is_some_and(|b| b.is_ascii_alphanumeric());
+        let first = self.id.starts_with(|c: char| c.is_ascii_alphanumeric());
         let rest = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
         if !first || !self.id.bytes().all(rest) {
             let msg = format!("CNI_CONTAINERID: '{}' is not a container id", self.id);
