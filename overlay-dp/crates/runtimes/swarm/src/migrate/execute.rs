@@ -80,11 +80,9 @@ impl Execution<'_> {
         let (mut temporaries, mut outward, mut homeward) = (Vec::new(), Vec::new(), Vec::new());
         for one in &plan.moves {
             let temporary = network::create(client, &plan.temporary_request(one)?).await?;
-            outward.extend(one.old.clone().map(|from| Hop {
-                name: one.name().to_owned(),
-                from,
-                to: temporary.clone(),
-            }));
+            if let Some(old) = &one.old {
+                outward.push(Hop::new(one.name(), old.clone(), temporary.clone()));
+            }
             temporaries.push(temporary);
         }
         if !outward.is_empty() {
@@ -102,11 +100,7 @@ impl Execution<'_> {
         self.pass_gates(&temporaries).await?;
         for (one, from) in plan.moves.iter().zip(temporaries) {
             let to = network::create(client, &one.wanted).await?;
-            homeward.push(Hop {
-                name: to.name.clone(),
-                from,
-                to,
-            });
+            homeward.push(Hop::new(one.name(), from, to));
         }
         let must_release = goes_back && !self.do_agents_work;
         let removed = Vec::from_iter(plan.moves.iter().map(|one| one.old_id.clone()));

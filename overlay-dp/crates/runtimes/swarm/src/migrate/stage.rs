@@ -80,6 +80,14 @@ impl Stage {
     }
 }
 
+impl Hop {
+    /// The way of the users of the migrated network with this name.
+    pub fn new(name: &str, from: Network, to: Network) -> Self {
+        let name = name.to_owned();
+        Self { name, from, to }
+    }
+}
+
 impl Leg<'_> {
     /// The previous and the next networks.
     pub fn networks(&self) -> Vec<&Network> {

@@ -49,11 +49,7 @@ impl Execution<'_> {
                     .is_some()
             {
                 closed.extend([from.clone(), to.clone()]);
-                hops.push(Hop {
-                    name: one.name().to_owned(),
-                    from: from.clone(),
-                    to,
-                });
+                hops.push(Hop::new(one.name(), from.clone(), to));
             }
         }
         if !hops.is_empty() {

@@ -21,11 +21,7 @@ impl Execution<'_> {
             };
             let to = network::find(client, one.name()).await?.unwrap_or_default();
             is_usable &= to.driver == DOCKERS_DRIVER || self.do_agents_work && to.id == one.old_id;
-            hops.push(Hop {
-                name: one.name().to_owned(),
-                from,
-                to,
-            });
+            hops.push(Hop::new(one.name(), from, to));
         }
         if hops.is_empty() {
             return Ok(
