@@ -8,6 +8,7 @@ use anyhow::Result;
 use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Kind};
 
+use super::order;
 use crate::connect;
 
 /// The beginning of their names. The time of the command's start follows.
@@ -46,12 +47,7 @@ pub async fn job_name(client: &Client) -> Result<String> {
 /// Fails if Swarm doesn't answer.
 pub async fn cancel_checks(socket: &Path) -> Result<()> {
     let client = connect(socket).await?;
-    for order in client
-        .blobs(Kind::Config, &format!("{JOB_LABEL}={}", *OWN))
-        .await?
-    {
-        client.remove(Kind::Config, &order.id).await?;
-    }
+    order::remove_all(&client, &format!("{JOB_LABEL}={}", *OWN)).await?;
     client.remove(Kind::Service, &OWN).await
 }
 

@@ -49,7 +49,7 @@ pub async fn cancel(socket: &Path) -> Result<()> {
     for job in client.services(&[("name", STEP), ("label", NAME)]).await? {
         client.remove(Kind::Service, &job.id).await?;
     }
-    order::remove_all(&client).await
+    order::remove_all(&client, &format!("{NAME}=order")).await
 }
 
 /// Separates the nodes' reports from their errors.

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay_docker::installation::{NAME, Seal, blob};
+use overlay_docker::installation::{Seal, blob};
 use overlay_docker_api::{Client, Kind, Node};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -127,9 +127,9 @@ pub async fn serve(client: &Client, node: &str) -> Result<()> {
     }
 }
 
-/// Withdraws all orders.
-pub async fn remove_all(client: &Client) -> Result<()> {
-    for config in client.blobs(Kind::Config, &format!("{NAME}=order")).await? {
+/// Withdraws the orders with this label, which is `KEY=VALUE`.
+pub async fn remove_all(client: &Client, label: &str) -> Result<()> {
+    for config in client.blobs(Kind::Config, label).await? {
         client.remove(Kind::Config, &config.id).await?;
     }
     Ok(())
