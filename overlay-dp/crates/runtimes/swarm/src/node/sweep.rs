@@ -16,19 +16,11 @@ pub async fn sweep(client: &Client) -> Result<()> {
         (of_service(STEP), "exited"),
         (of_service(STEP), "running"),
     ] {
-        remove_containers(client, &label, status).await?;
-    }
-    Ok(())
-}
-
-/// Removes the containers with this label and status.
-async fn remove_containers(client: &Client, label: &str, status: &str) -> Result<()> {
-    for container in client
-        .containers(&[("label", label), ("status", status)])
-        .await?
-    {
-        // Later releases of Docker are removing it already.
-        let _ = client.remove(Kind::Container, &container.id).await;
+        let filters = [("label", label.as_str()), ("status", status)];
+        for container in client.containers(&filters).await? {
+            // Later releases of Docker are removing it already.
+            let _ = client.remove(Kind::Container, &container.id).await;
+        }
     }
     Ok(())
 }
