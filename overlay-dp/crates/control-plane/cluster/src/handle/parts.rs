@@ -82,7 +82,13 @@ impl Parts {
         let saver = Saver::new(store, &replica);
         let paths = PathLayer::new(me, SocketAddr::new(config.local, 0));
         let (sockets, arrivals) = Sockets::new(&tls, &paths, &tasks);
-        let dialer = Dialer::new(&addresses, &replica, &paths, &sockets);
+        let dialer = Arc::new(Dialer {
+            addresses: addresses.clone(),
+            replica: replica.clone(),
+            paths: paths.clone(),
+            sockets: sockets.clone(),
+            unannounced_since: None.into(),
+        });
         let links = Arc::<Links>::default();
         let members = Members::new(me, incarnations, &refusals, &replica, &paths, &links);
         let release_file = ReleaseFile::open(&dir, &members);

@@ -22,7 +22,7 @@ use crate::recovery::contact::ManagerSearch;
 use crate::recovery::foreign::ForeignAgents;
 use crate::recovery::survey::Surveys;
 use crate::recovery::takeover::Recovery;
-use crate::recovery::witness::SurveyResponder;
+use crate::recovery::witness::{MAX_SURVEYS, SurveyResponder};
 use crate::roles::Roles;
 use crate::roles::announce::Announcer;
 use crate::roles::certificate::Certificate;
@@ -146,7 +146,13 @@ impl Parts {
 
     /// The responses to surveys.
     pub(super) fn survey_responder(&self) -> Arc<SurveyResponder> {
-        SurveyResponder::new(&self.tasks, &self.refusals, &self.replica, &self.tls)
+        Arc::new(SurveyResponder {
+            tasks: self.tasks.clone(),
+            refusals: self.refusals.clone(),
+            replica: self.replica.clone(),
+            tls: self.tls.clone(),
+            surveys: Semaphore::new(MAX_SURVEYS),
+        })
     }
 
     /// Surveys and merges.
@@ -197,14 +203,15 @@ impl Parts {
 
     /// The reports of agents with another CA.
     pub(super) fn foreign_agents(&self) -> Arc<ForeignAgents> {
-        ForeignAgents::new(
-            self.me,
-            &self.tasks,
-            &self.replica,
-            &self.tls,
-            &self.sockets,
-            &self.links,
-        )
+        Arc::new(ForeignAgents {
+            me: self.me,
+            tasks: self.tasks.clone(),
+            replica: self.replica.clone(),
+            tls: self.tls.clone(),
+            sockets: self.sockets.clone(),
+            links: self.links.clone(),
+            sightings: Default::default(),
+        })
     }
 
     /// The gossip driver.

@@ -28,31 +28,15 @@ const PATH_FALLBACK: Duration = Duration::from_secs(5);
 
 /// Chooses among the addresses of other hosts.
 pub struct Dialer {
-    addresses: Arc<AddressBook>,
-    replica: Arc<Replica>,
-    paths: Arc<PathLayer>,
-    sockets: Arc<Sockets>,
+    pub addresses: Arc<AddressBook>,
+    pub replica: Arc<Replica>,
+    pub paths: Arc<PathLayer>,
+    pub sockets: Arc<Sockets>,
     /// Since when the managers haven't known this host's address, as far as dialing has noticed.
-    unannounced_since: Mutex<Option<Instant>>,
+    pub unannounced_since: Mutex<Option<Instant>>,
 }
 
 impl Dialer {
-    /// Creates a dialer that connects from `sockets`.
-    pub fn new(
-        addresses: &Arc<AddressBook>,
-        replica: &Arc<Replica>,
-        paths: &Arc<PathLayer>,
-        sockets: &Arc<Sockets>,
-    ) -> Arc<Dialer> {
-        Arc::new(Dialer {
-            addresses: addresses.clone(),
-            replica: replica.clone(),
-            paths: paths.clone(),
-            sockets: sockets.clone(),
-            unannounced_since: Mutex::default(),
-        })
-    }
-
     /// Connects to a host that advertises `addr`, at whichever of its addresses answers first.
     /// That includes those which become known meanwhile.
     pub async fn dial(

@@ -42,7 +42,8 @@ pub enum Call {
     Incoming(HostId),
 }
 
-struct Sighting {
+/// The failed handshakes with one address.
+pub struct Sighting {
     last_call: Instant,
     last_probe: Option<Instant>,
     cert: Option<ForeignCert>,
@@ -61,37 +62,17 @@ pub struct Mismatch {
 
 /// Tracks the agents with another CA.
 pub struct ForeignAgents {
-    me: HostId,
-    tasks: Arc<Tasks>,
-    replica: Arc<Replica>,
-    tls: Arc<Tls>,
-    sockets: Arc<Sockets>,
-    links: Arc<Links>,
+    pub me: HostId,
+    pub tasks: Arc<Tasks>,
+    pub replica: Arc<Replica>,
+    pub tls: Arc<Tls>,
+    pub sockets: Arc<Sockets>,
+    pub links: Arc<Links>,
     /// Recent handshakes that have failed for lack of a common CA, by the other side's address.
-    sightings: Mutex<BTreeMap<(SocketAddr, Call), Sighting>>,
+    pub sightings: Mutex<BTreeMap<(SocketAddr, Call), Sighting>>,
 }
 
 impl ForeignAgents {
-    /// Starts without sightings.
-    pub fn new(
-        me: HostId,
-        tasks: &Arc<Tasks>,
-        replica: &Arc<Replica>,
-        tls: &Arc<Tls>,
-        sockets: &Arc<Sockets>,
-        links: &Arc<Links>,
-    ) -> Arc<ForeignAgents> {
-        Arc::new(ForeignAgents {
-            me,
-            tasks: tasks.clone(),
-            replica: replica.clone(),
-            tls: tls.clone(),
-            sockets: sockets.clone(),
-            links: links.clone(),
-            sightings: Mutex::default(),
-        })
-    }
-
     /// Records a failed handshake, and fetches the other side's certificate unless that is recent.
     pub fn record(self: &Arc<Self>, addr: SocketAddr, call: Call) {
         if is_path_addr(addr.ip()) {

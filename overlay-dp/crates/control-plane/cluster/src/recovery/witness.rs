@@ -21,7 +21,7 @@ pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a host that has just started checks whether it knows all its endpoints.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of surveys that are answered at a time.
-const MAX_SURVEYS: usize = 4;
+pub const MAX_SURVEYS: usize = 4;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Query {
@@ -36,30 +36,15 @@ pub(super) struct QueryResponse {
 
 /// Serves the queries of a host that recovers the cluster.
 pub struct SurveyResponder {
-    tasks: Arc<Tasks>,
-    refusals: Arc<Refusals>,
-    replica: Arc<Replica>,
-    tls: Arc<Tls>,
-    surveys: Semaphore,
+    pub tasks: Arc<Tasks>,
+    pub refusals: Arc<Refusals>,
+    pub replica: Arc<Replica>,
+    pub tls: Arc<Tls>,
+    /// Limits the concurrent surveys of workers to [`MAX_SURVEYS`].
+    pub surveys: Semaphore,
 }
 
 impl SurveyResponder {
-    /// Creates a responder with all slots free.
-    pub fn new(
-        tasks: &Arc<Tasks>,
-        refusals: &Arc<Refusals>,
-        replica: &Arc<Replica>,
-        tls: &Arc<Tls>,
-    ) -> Arc<SurveyResponder> {
-        Arc::new(SurveyResponder {
-            tasks: tasks.clone(),
-            refusals: refusals.clone(),
-            replica: replica.clone(),
-            tls: tls.clone(),
-            surveys: Semaphore::new(MAX_SURVEYS),
-        })
-    }
-
     /// Serves a query from a member, or from a manager that this host may not know yet.
     pub fn accepted(self: &Arc<Self>, connection: Connection) {
         let is_member = |host| self.replica.is_peer(host);
