@@ -1,7 +1,7 @@
 //! Carries out changes of this host's role as the cluster state says.
 
-pub mod announce;
-pub mod certificate;
+mod announce;
+mod certificate;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,6 @@ use crate::transport::sockets::Sockets;
 use crate::transport::tls::Tls;
 use crate::transport::wire::Request;
 use crate::transport::{self, Sender};
-use certificate::Certificate;
 
 /// How soon to check again while the role isn't yet what the cluster state says.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,7 +38,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(3);
 /// How often to check whether the certificate is due for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Starts and stops Raft and the control port on this host.
+/// Starts and stops Raft and the control port, and keeps this host's certificate and record current.
 pub struct Roles {
     pub me: HostId,
     pub dir: PathBuf,
@@ -55,7 +54,6 @@ pub struct Roles {
     pub connector: Arc<Connector>,
     pub history: Arc<History>,
     pub client: Arc<ControlClient>,
-    pub certificate: Arc<Certificate>,
 }
 
 impl Roles {
@@ -147,7 +145,7 @@ impl Roles {
         let Some(manager) = role else {
             return Ok(true);
         };
-        self.certificate.reconcile(manager).await
+        self.reconcile_certificate(manager).await
     }
 
     /// Whether the other managers no longer count on this host's vote. Its own store can't tell: that
@@ -177,7 +175,7 @@ impl Roles {
 
     async fn promote(self: &Arc<Self>) -> Result<(), Error> {
         if !self.tls.identity(pki::Identity::is_manager) {
-            self.certificate.renew().await?;
+            self.renew_certificate().await?;
         }
         // Save the state first. After a crash, an older one that has this host as a worker would get
         // the store removed, and with it votes that others count on.
@@ -269,6 +267,6 @@ impl Roles {
         }
         self.history.claims.prune(&raft);
         while !self.sync_view(&raft) {}
-        self.certificate.renew().await
+        self.renew_certificate().await
     }
 }

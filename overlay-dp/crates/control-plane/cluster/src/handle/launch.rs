@@ -100,8 +100,8 @@ pub(super) async fn launch(
     tasks.spawn(connections.clone().maintain_neighbours());
     tasks.spawn(connections.clone().maintain_private());
     tasks.spawn(parts.members.clone().run_timers());
-    tasks.spawn(roles.run());
-    tasks.spawn(parts.announcer(&client).run());
+    tasks.spawn(roles.clone().run());
+    tasks.spawn(roles.announce_own_info());
     tasks.spawn(parts.saver.clone().run());
     tasks.spawn(parts.backups().run());
     tasks.spawn(parts.addresses.clone().run());

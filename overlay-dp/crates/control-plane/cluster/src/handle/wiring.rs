@@ -24,8 +24,6 @@ use crate::recovery::survey::Surveys;
 use crate::recovery::takeover::Recovery;
 use crate::recovery::witness::{MAX_SURVEYS, SurveyResponder};
 use crate::roles::Roles;
-use crate::roles::announce::Announcer;
-use crate::roles::certificate::Certificate;
 use crate::transport::paths::streams::RelayStreams;
 
 impl Parts {
@@ -97,15 +95,6 @@ impl Parts {
 
     /// The changes of this host's role and certificate.
     pub(super) fn roles(&self, client: &Arc<ControlClient>) -> Arc<Roles> {
-        let certificate = Arc::new(Certificate {
-            me: self.me,
-            replica: self.replica.clone(),
-            saver: self.saver.clone(),
-            tls: self.tls.clone(),
-            sockets: self.sockets.clone(),
-            raft: self.raft.clone(),
-            client: client.clone(),
-        });
         Arc::new(Roles {
             me: self.me,
             dir: self.dir.clone(),
@@ -120,16 +109,6 @@ impl Parts {
             raft: self.raft.clone(),
             connector: self.connector.clone(),
             history: self.history.clone(),
-            client: client.clone(),
-            certificate,
-        })
-    }
-
-    /// The announcements of this host's addresses.
-    pub(super) fn announcer(&self, client: &Arc<ControlClient>) -> Arc<Announcer> {
-        Arc::new(Announcer {
-            own: self.own.clone(),
-            replica: self.replica.clone(),
             client: client.clone(),
         })
     }

@@ -28,8 +28,7 @@ async fn a_certificate_is_renewed_under_traffic() {
                 host.cluster
                     .recovery
                     .roles
-                    .certificate
-                    .renew()
+                    .renew_certificate()
                     .await
                     .unwrap();
             }

@@ -6,24 +6,15 @@ use std::time::Duration;
 use overlay_core::backoff::Backoff;
 use tokio::time::sleep;
 
-use crate::control::client::ControlClient;
-use crate::state::own_host::OwnHost;
-use crate::state::replica::Replica;
+use super::Roles;
 use crate::transport::wire::Request;
 
 /// The delay after a failed announcement.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
-/// Announces this host's name and addresses to the managers.
-pub struct Announcer {
-    pub own: Arc<OwnHost>,
-    pub replica: Arc<Replica>,
-    pub client: Arc<ControlClient>,
-}
-
-impl Announcer {
+impl Roles {
     /// Tells the managers this host's name and addresses whenever the cluster state has others.
-    pub async fn run(self: Arc<Self>) {
+    pub async fn announce_own_info(self: Arc<Self>) {
         let mut changed = self.replica.changed.subscribe();
         // The epoch, and this host's info as the managers last confirmed it.
         let mut known = None;

@@ -1,34 +1,15 @@
 //! Renews this host's certificate, and follows rotations of the CA.
 
-use std::sync::Arc;
-
-use overlay_core::model::HostId;
-
-use crate::control::client::ControlClient;
+use super::Roles;
 use crate::error::Error;
 use crate::identity::pki::{self, Identity};
-use crate::managers::RaftSlot;
-use crate::state::replica::Replica;
-use crate::state::saver::Saver;
-use crate::transport::sockets::Sockets;
-use crate::transport::tls::{Tls, TlsConfigs};
+use crate::transport::tls::TlsConfigs;
 use crate::transport::wire::{Request, Response};
 
-/// Maintains this host's certificate.
-pub struct Certificate {
-    pub me: HostId,
-    pub replica: Arc<Replica>,
-    pub saver: Arc<Saver>,
-    pub tls: Arc<Tls>,
-    pub sockets: Arc<Sockets>,
-    pub raft: Arc<RaftSlot>,
-    pub client: Arc<ControlClient>,
-}
-
-impl Certificate {
+impl Roles {
     /// Brings the certificate and the trusted CAs in line with the cluster state. Returns false if that
     /// must be repeated.
-    pub async fn reconcile(&self, manager: bool) -> Result<bool, Error> {
+    pub async fn reconcile_certificate(&self, manager: bool) -> Result<bool, Error> {
         let (identity, trusted) = (self.tls.identity(pki::Identity::clone), self.trusted_cas());
         let wanted = identity.clone().trusting(&trusted);
         if wanted.other_ca != identity.other_ca {
@@ -39,7 +20,7 @@ impl Certificate {
                 .identity(|own| trusted.first().is_some_and(|issuer| *issuer != own.ca))
         };
         if identity.is_manager() != manager || identity.is_due() || has_old_ca() {
-            self.renew().await?;
+            self.renew_certificate().await?;
         }
         // The manager that has signed may not have applied the last step of a rotation yet.
         Ok(!has_old_ca())
@@ -47,7 +28,7 @@ impl Certificate {
 
     /// Gets a new key and certificate, and saves them before they are used. Existing connections stay
     /// open.
-    pub async fn renew(&self) -> Result<(), Error> {
+    pub async fn renew_certificate(&self) -> Result<(), Error> {
         // A manager has the CA's key, so it needs no response from any other.
         let authority = self.raft.get().and_then(|raft| {
             raft.read(|state| {
