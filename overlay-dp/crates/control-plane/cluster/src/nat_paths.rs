@@ -2,4 +2,4 @@
 
 pub mod driver;
 pub mod handshake;
-pub mod relays;
+mod relays;

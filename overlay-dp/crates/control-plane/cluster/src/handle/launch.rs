@@ -95,8 +95,8 @@ pub(super) async fn launch(
     }
     let tasks = &parts.tasks;
     tasks.spawn(dispatcher.run(arrivals));
-    tasks.spawn(nat_paths.run(config.path_port));
-    tasks.spawn(parts.relays().run(saved.join_addr));
+    tasks.spawn(nat_paths.clone().run(config.path_port));
+    tasks.spawn(nat_paths.find_relays(saved.join_addr));
     tasks.spawn(connections.clone().maintain_neighbours());
     tasks.spawn(connections.clone().maintain_private());
     tasks.spawn(parts.members.clone().run_timers());

@@ -16,7 +16,6 @@ use crate::managers::backups::Backups;
 use crate::managers::guard::QuorumGuard;
 use crate::nat_paths::driver::NatPaths;
 use crate::nat_paths::handshake::Handshakes;
-use crate::nat_paths::relays::Relays;
 use crate::peer_addresses::private::PrivateAddresses;
 use crate::recovery::contact::ManagerSearch;
 use crate::recovery::foreign::ForeignAgents;
@@ -258,22 +257,13 @@ impl Parts {
             history: self.history.clone(),
         });
         Arc::new(NatPaths {
+            addresses: self.addresses.clone(),
             own: self.own.clone(),
             replica: self.replica.clone(),
             paths: self.paths.clone(),
             sockets: self.sockets.clone(),
             relay_streams: self.relay_streams(),
             handshakes,
-        })
-    }
-
-    /// The search for relays.
-    pub(super) fn relays(&self) -> Arc<Relays> {
-        Arc::new(Relays {
-            addresses: self.addresses.clone(),
-            own: self.own.clone(),
-            replica: self.replica.clone(),
-            paths: self.paths.clone(),
         })
     }
 }

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::handshake::Handshakes;
+use crate::peer_addresses::AddressBook;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
 use crate::transport::paths::streams::RelayStreams;
@@ -27,8 +28,9 @@ const DUPLICATE_HOLD: Duration = Duration::from_secs(15);
 const DUPLICATE: &str = "another machine runs with a copy of this host's state directory, and was there first: run \
                          'overlay-dp detach' here, and join with a token";
 
-/// The parts that the driver uses.
+/// The parts that the driver and the search for relays use.
 pub struct NatPaths {
+    pub addresses: Arc<AddressBook>,
     pub own: Arc<OwnHost>,
     pub replica: Arc<Replica>,
     pub paths: Arc<PathLayer>,

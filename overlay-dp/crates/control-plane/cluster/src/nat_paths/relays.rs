@@ -11,10 +11,7 @@ use overlay_path::RelayAddr;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::peer_addresses::AddressBook;
-use crate::state::own_host::OwnHost;
-use crate::state::replica::Replica;
-use crate::transport::paths::PathLayer;
+use super::driver::NatPaths;
 use crate::transport::resolve::resolve;
 
 /// How often names are resolved again.
@@ -24,17 +21,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The maximum number of addresses of one name.
 const MAX_ADDRESSES: usize = 8;
 
-/// Finds the addresses of relays.
-pub struct Relays {
-    pub addresses: Arc<AddressBook>,
-    pub own: Arc<OwnHost>,
-    pub replica: Arc<Replica>,
-    pub paths: Arc<PathLayer>,
-}
-
-impl Relays {
-    /// Keeps the addresses up to date, for as long as the host runs. `joined` is that of `--join`.
-    pub async fn run(self: Arc<Self>, joined: Option<String>) {
+impl NatPaths {
+    /// Keeps the relays' addresses up to date, for as long as the host runs. `joined` is that of `--join`.
+    pub async fn find_relays(self: Arc<Self>, joined: Option<String>) {
         let mut changed = self.replica.changed.subscribe();
         let mut resolved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
         let (mut lookups, mut last_lookup) = (JoinSet::new(), Instant::now());
@@ -64,7 +53,9 @@ impl Relays {
                 }
             }
             self.locate_managers();
-            let addrs = self.replica.state(|state| self.addresses(state, &resolved));
+            let addrs = self
+                .replica
+                .state(|state| self.relay_addrs(state, &resolved));
             if addrs != before {
                 self.paths
                     .change(|paths, now| paths.set_relay_addrs(&addrs, now));
@@ -100,7 +91,7 @@ impl Relays {
         }
     }
 
-    fn addresses(
+    fn relay_addrs(
         &self,
         state: &ClusterState,
         resolved: &BTreeMap<String, Vec<IpAddr>>,
