@@ -74,6 +74,11 @@ impl Cluster {
         self.change_managers(request, false).await
     }
 
+    /// Same as [`Cluster::change`], for a request whose reply has no content.
+    async fn submit(&self, request: Request) -> Result<(), Error> {
+        self.change(request).await.map(drop)
+    }
+
     /// Requests a change. With `force`, the managers accept it even if it costs their quorum.
     async fn change_managers(&self, request: Request, force: bool) -> Result<Reply, Error> {
         let caller = self.caller.as_deref().cloned();

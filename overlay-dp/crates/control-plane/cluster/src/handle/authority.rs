@@ -121,9 +121,7 @@ impl Cluster {
             key,
             tokens: [new_secret().to_vec(), new_secret().to_vec()],
         };
-        self.change(Request::RotateCa(rotation, Only))
-            .await
-            .map(drop)
+        self.submit(Request::RotateCa(rotation, Only)).await
     }
 
     /// The fingerprints of the CAs that all hosts are to trust, the one that issues first.

@@ -180,6 +180,6 @@ impl Cluster {
             self.set_role(parts.me, false, true).await?;
         }
         parts.events.set_leaving();
-        self.change(Request::Leave).await.map(drop)
+        self.submit(Request::Leave).await
     }
 }

@@ -63,7 +63,7 @@ impl Cluster {
     /// managers refuse or don't answer.
     pub async fn set_nat_traversal(&self, settings: Option<NatTraversal>) -> Result<(), Error> {
         let request = Request::NatTraversal(settings, Only);
-        self.change(request).await.map(drop)
+        self.submit(request).await
     }
 
     /// Reaches a host by its path, if there can be one, and the two use their private addresses.
@@ -96,6 +96,6 @@ impl Cluster {
             vtep: self.parts.me.path_addr(),
             ..self.parts.own.info()
         };
-        self.change(Request::Update(info)).await.map(drop)
+        self.submit(Request::Update(info)).await
     }
 }

@@ -20,7 +20,7 @@ impl Cluster {
     /// Returns an error if this host isn't a manager, if a host runs an older version, or if the
     /// managers don't answer.
     pub async fn set_encrypt_all(&self, on: bool) -> Result<(), Error> {
-        self.change(Request::EncryptAll(on, Only)).await.map(drop)
+        self.submit(Request::EncryptAll(on, Only)).await
     }
 
     /// All networks.
@@ -64,9 +64,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn network_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        self.change(Request::NetworkRemove { name })
-            .await
-            .map(|_| ())
+        self.submit(Request::NetworkRemove { name }).await
     }
 
     /// Removes a network of Swarm, and thereby detaches the containers that are still on it.
@@ -74,9 +72,8 @@ impl Cluster {
     /// # Errors
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
     pub async fn network_evict(&self, network: &Network) -> Result<(), Error> {
-        self.change(Request::NetworkEvict(network.vni, network.id(), Only))
+        self.submit(Request::NetworkEvict(network.vni, network.id(), Only))
             .await
-            .map(drop)
     }
 
     /// Makes a network available in every host's container engine, including those of hosts that
@@ -86,9 +83,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn network_everywhere(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        self.change(Request::NetworkEverywhere { name })
-            .await
-            .map(|_| ())
+        self.submit(Request::NetworkEverywhere { name }).await
     }
 
     /// Takes a network one step towards `to`, unless it is that far already.
@@ -98,7 +93,7 @@ impl Cluster {
     pub async fn network_switch(&self, name: &str, to: Encryption) -> Result<(), Error> {
         let (name, since) = (name.to_owned(), Only);
         let request = Request::NetworkSwitch { name, to, since };
-        self.change(request).await.map(drop)
+        self.submit(request).await
     }
 
     /// Creates a service. [`Cluster::state`] includes it when this returns. With `leave`, the
@@ -139,9 +134,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if a host runs an older version, or if the managers refuse or don't answer.
     pub async fn swarm_service_set(&self, service: Service) -> Result<(), Error> {
-        self.change(Request::SwarmServiceSet(service, Only))
-            .await
-            .map(drop)
+        self.submit(Request::SwarmServiceSet(service, Only)).await
     }
 
     /// Sets who serves the published ports of a network of Docker Swarm.
@@ -149,9 +142,8 @@ impl Cluster {
     /// # Errors
     /// Same as [`Cluster::swarm_service_set`].
     pub async fn network_ingress(&self, name: &str, to: Ingress) -> Result<(), Error> {
-        self.change(Request::NetworkIngress(name.to_owned(), to, Only))
+        self.submit(Request::NetworkIngress(name.to_owned(), to, Only))
             .await
-            .map(drop)
     }
 
     /// Removes a service. Its tasks keep running.
@@ -160,9 +152,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn service_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        self.change(Request::ServiceRemove { name })
-            .await
-            .map(|_| ())
+        self.submit(Request::ServiceRemove { name }).await
     }
 
     /// Adds a policy. [`Cluster::state`] includes it when this returns.
@@ -182,9 +172,7 @@ impl Cluster {
     /// Returns an error if the managers refuse or don't answer.
     pub async fn policy_remove(&self, name: &str) -> Result<(), Error> {
         let name = name.to_owned();
-        self.change(Request::PolicyRemove { name })
-            .await
-            .map(|_| ())
+        self.submit(Request::PolicyRemove { name }).await
     }
 
     /// Sets what happens to the traffic of a network that no policy matches.
@@ -197,7 +185,7 @@ impl Cluster {
             DefaultAction::Audit => Request::PolicyAudit(network, Only),
             _ => Request::PolicyDefault { network, deny },
         };
-        self.change(request).await.map(drop)
+        self.submit(request).await
     }
 
     /// Requests addresses or a MAC address for this host. [`Cluster::state`] includes what was
@@ -231,7 +219,7 @@ impl Cluster {
             macs,
             seen,
         };
-        self.change(request).await.map(|_| ())
+        self.submit(request).await
     }
 
     /// Stops waiting for addresses that could not be granted.
@@ -239,6 +227,6 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the managers refuse or don't answer.
     pub async fn unwant(&self, vni: Vni) -> Result<(), Error> {
-        self.change(Request::Unwant { vni }).await.map(|_| ())
+        self.submit(Request::Unwant { vni }).await
     }
 }

@@ -103,7 +103,7 @@ impl Cluster {
     /// Returns an error if this host isn't a manager, or if the managers refuse or don't answer.
     pub async fn token_remove(&self, id: &str) -> Result<(), Error> {
         let request = Request::TokenRemove(id.to_owned(), Only);
-        self.change(request).await.map(drop)
+        self.submit(request).await
     }
 
     /// A backup for [`Start::Restore`]: everything that the managers agree on, including the
