@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use overlay_core::cluster_state::{ClusterState, Reply, StateUpdate, Version};
 use overlay_core::model::{Host, HostId};
+use overlay_gossip::ClusterView;
 use overlay_raft::Caller;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -135,12 +136,15 @@ impl Cluster {
         self.parts.replica.state(read)
     }
 
+    /// Reads or changes the view, and passes the resulting events on.
+    fn view<R>(&self, change: impl FnOnce(&mut ClusterView) -> R) -> R {
+        self.parts.replica.view(change)
+    }
+
     /// The cluster state, and how it has changed since this host had version `have`. Drop the state
     /// soon: while it is held, a change has to copy it.
     pub fn changes_since(&self, have: Version) -> (Arc<ClusterState>, StateUpdate) {
-        self.parts
-            .replica
-            .view(|view| (Arc::clone(view.state()), view.changes_since(have)))
+        self.view(|view| (Arc::clone(view.state()), view.changes_since(have)))
     }
 
     /// Returns once the current cluster state is on disk. Without this call it gets there within

@@ -38,7 +38,7 @@ impl Cluster {
 
     /// Whether the address of one of Swarm's tasks is also another task's, or a VIP.
     pub fn has_contested_address(&self) -> bool {
-        self.parts.replica.view(|view| view.has_contested_address())
+        self.view(|view| view.has_contested_address())
     }
 
     /// The [`Endpoint::assigned`] for an address that Swarm has just assigned. It is later than that of any
@@ -48,10 +48,7 @@ impl Cluster {
             .elapsed()
             .unwrap_or_default()
             .as_millis() as u64;
-        let latest = self
-            .parts
-            .replica
-            .view(|view| view.latest_assignment(vni, ip));
+        let latest = self.view(|view| view.latest_assignment(vni, ip));
         now.max(latest.unwrap_or(0).saturating_add(1))
     }
 
@@ -70,22 +67,18 @@ impl Cluster {
 
     /// The groups that [`Cluster::set_groups`] last announced.
     pub fn own_groups(&self, vni: Vni) -> BTreeSet<Group> {
-        self.parts
-            .replica
-            .view(|view| view.own.groups(vni).collect())
+        self.view(|view| view.own.groups(vni).collect())
     }
 
     /// The networks in which this host has announced groups with members.
     pub fn networks_with_groups(&self) -> Vec<Vni> {
-        self.parts
-            .replica
-            .view(|view| view.own.networks_with_groups().collect())
+        self.view(|view| view.own.networks_with_groups().collect())
     }
 
     /// The groups that other hosts have announced in a network. It must be in
     /// [`Cluster::set_interest`].
     pub fn groups(&self, vni: Vni) -> Vec<(HostId, BTreeSet<Group>)> {
-        self.parts.replica.view(|view| view.groups(vni))
+        self.view(|view| view.groups(vni))
     }
 
     /// Declares that all endpoints have been published again after a restart. Other hosts then
@@ -106,26 +99,24 @@ impl Cluster {
     /// The endpoints in a network on all hosts, including this one. The network must be in
     /// [`Cluster::set_interest`].
     pub fn endpoints(&self, vni: Vni) -> Vec<(HostId, Endpoint)> {
-        self.parts.replica.view(|view| view.endpoints(vni))
+        self.view(|view| view.endpoints(vni))
     }
 
     /// The hosts that may have endpoints in a network but haven't announced any state there yet.
     /// The network must be in [`Cluster::set_interest`].
     pub fn unheard(&self, vni: Vni) -> Vec<HostId> {
-        self.parts.replica.view(|view| view.unheard(vni))
+        self.view(|view| view.unheard(vni))
     }
 
     /// The [unheard](Cluster::unheard) hosts, and those that are still announcing their endpoints
     /// after a restart. Until there are none, a missing endpoint need not be gone.
     pub fn incomplete(&self, vni: Vni) -> Vec<HostId> {
-        self.parts.replica.view(|view| view.incomplete(vni))
+        self.view(|view| view.incomplete(vni))
     }
 
     /// Whether another host in a network may still know endpoints that this one has withdrawn.
     pub fn may_have_lagging_host(&self, vni: Vni) -> bool {
-        self.parts
-            .replica
-            .view(|view| view.may_have_lagging_host(vni))
+        self.view(|view| view.may_have_lagging_host(vni))
     }
 
     /// The endpoints in a network on all hosts, including this one, whether or not the network is
@@ -157,9 +148,7 @@ impl Cluster {
     /// Keeps the endpoints of a host that is down for another retention time, because its data
     /// path answers.
     pub fn retain_host(&self, host: HostId) {
-        self.parts
-            .replica
-            .view(|view| view.retain(host, Instant::now()));
+        self.view(|view| view.retain(host, Instant::now()));
     }
 
     /// Identifies this start of the host, and the one before.
@@ -174,13 +163,13 @@ impl Cluster {
 
     /// What another host has in the networks of [`Cluster::set_interest`].
     pub fn announcements(&self, host: HostId) -> Announcements {
-        self.parts.replica.view(|view| view.announcements(host))
+        self.view(|view| view.announcements(host))
     }
 
     /// Restores what a host had before this one's restart, in the networks that are followed. It
     /// counts until that host has announced what it has now, or is dead.
     pub fn restore(&self, host: HostId, known: &Announcements) {
-        self.parts.replica.view(|view| view.restore(host, known));
+        self.view(|view| view.restore(host, known));
     }
 
     /// The first [`Cluster::set_interest`] after a start. Returns the events for what is known by
