@@ -21,7 +21,7 @@ use crate::peer_addresses::dial::Dialer;
 use crate::refusals::Refusals;
 use crate::state::replica::Replica;
 use crate::tasks::Tasks;
-use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::framing::{StreamError, receive_in_time, send};
 use crate::transport::request::exchange_on;
 use crate::transport::sockets::Entrance;
 use crate::transport::tls::Tls;
@@ -145,7 +145,7 @@ impl ControlServer {
         limit: usize,
     ) -> Result<(), StreamError> {
         let (Requester::Member(Sender { format, .. }) | Requester::Joiner(_, format)) = from;
-        let envelope: RequestEnvelope = receive_within(&mut recv, format, limit, REQUEST_TIMEOUT)
+        let envelope: RequestEnvelope = receive_in_time(&mut recv, format, limit)
             .await
             .inspect_err(|_| self.refusals.messages.increment())?;
         let response = match from {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::transport::REQUEST_TIMEOUT;
-use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::framing::{StreamError, receive_in_time, send};
 use crate::transport::request::call;
 use crate::transport::stream_kind::AGENT_REQUEST;
 
@@ -89,7 +89,7 @@ impl AgentRequests {
         mut out: SendStream,
         mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let body: Vec<u8> = receive_within(&mut recv, format, MAX_REQUEST, REQUEST_TIMEOUT).await?;
+        let body: Vec<u8> = receive_in_time(&mut recv, format, MAX_REQUEST).await?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         // The semaphore is never closed, so acquiring can't fail.
         let slot = timeout_at(deadline, self.slots.acquire())

@@ -24,7 +24,7 @@ use crate::recovery::contact::ManagerSearch;
 use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::replica::Replica;
-use crate::transport::framing::{Frames, StreamError, receive, receive_within, send, send_frame};
+use crate::transport::framing::{Frames, StreamError, receive, receive_in_time, send, send_frame};
 use crate::transport::request::call;
 use crate::transport::stream_kind::{
     AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, RELEASES_REQUEST, STATE_REQUEST,
@@ -134,7 +134,7 @@ impl GossipStreams {
             },
             [STATE_REQUEST] => {
                 let envelope: RequestEnvelope =
-                    receive_within(&mut recv, format, MAX_MESSAGE, REQUEST_TIMEOUT).await?;
+                    receive_in_time(&mut recv, format, MAX_MESSAGE).await?;
                 let Request::ClusterState = envelope.request else {
                     return Err(StreamError::Protocol("a request on the wrong port"));
                 };

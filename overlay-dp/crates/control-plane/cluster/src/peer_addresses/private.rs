@@ -35,7 +35,7 @@ use crate::refusals::Refusals;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
 use crate::tasks::Tasks;
-use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::framing::{StreamError, receive_in_time, send};
 use crate::transport::sockets::Sockets;
 use crate::transport::stream_kind::OFFER_ADDRESS;
 use crate::transport::tls::Tls;
@@ -115,7 +115,7 @@ impl PrivateAddresses {
         let (mut out, mut recv) = gossip.open_bi().await?;
         out.write_all(&[OFFER_ADDRESS]).await?;
         let (own, format) = (self.offer_for(host), transport::format(gossip));
-        let theirs: Offer = receive_within(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
+        let theirs: Offer = receive_in_time(&mut recv, format, MAX_SIZE).await?;
         let may_pair = own.may_pair_with(theirs);
         if may_pair
             && self
@@ -134,7 +134,7 @@ impl PrivateAddresses {
         }
         send(&mut out, format, &false, MAX_SIZE).await?;
         // If its agent has just died, its data path still uses what it has.
-        receive_within::<()>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
+        receive_in_time::<()>(&mut recv, format, MAX_SIZE).await?;
         self.use_advertised(host);
         Ok(if may_pair {
             Outcome::Failed
@@ -151,7 +151,7 @@ impl PrivateAddresses {
         (mut out, mut recv): (SendStream, RecvStream),
     ) -> Result<(), StreamError> {
         send(&mut out, format, &self.offer_for(host), MAX_SIZE).await?;
-        if !receive_within::<bool>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await? {
+        if !receive_in_time::<bool>(&mut recv, format, MAX_SIZE).await? {
             self.use_advertised(host);
             send(&mut out, format, &(), MAX_SIZE).await?;
         }
@@ -173,7 +173,7 @@ impl PrivateAddresses {
         let (mut out, mut recv) = proof.open_bi().await?;
         let format = transport::format(&proof);
         send(&mut out, format, &(own, ip), MAX_SIZE).await?;
-        receive_within::<()>(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
+        receive_in_time::<()>(&mut recv, format, MAX_SIZE).await?;
         Ok(proof)
     }
 
@@ -198,7 +198,7 @@ impl PrivateAddresses {
         let (mut out, mut recv) = proof.accept_bi().await?;
         let format = transport::format(proof);
         let (theirs, called): (Offer, IpAddr) =
-            receive_within(&mut recv, format, MAX_SIZE, REQUEST_TIMEOUT).await?;
+            receive_in_time(&mut recv, format, MAX_SIZE).await?;
         let own = self.offer_for(host);
         let is_untranslated = proof.remote_address().ip() == theirs.local && called == own.local;
         if !is_untranslated || !own.may_pair_with(theirs) || host > self.me {

@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 use crate::refusals::Refusals;
 use crate::state::replica::Replica;
 use crate::tasks::Tasks;
-use crate::transport::framing::{StreamError, receive_within, send};
+use crate::transport::framing::{StreamError, receive_in_time, send};
 use crate::transport::tls::Tls;
-use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE, REQUEST_TIMEOUT};
+use crate::transport::{self, CloseReason, MAX_FROM_MANAGER, MAX_MESSAGE};
 
 /// Time limit for a query and its response.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,7 +69,7 @@ impl SurveyResponder {
     async fn serve(&self, connection: &Connection) -> Result<(), StreamError> {
         let format = transport::format(connection);
         let (mut out, mut recv) = connection.accept_bi().await?;
-        let query: Query = receive_within(&mut recv, format, MAX_MESSAGE, REQUEST_TIMEOUT).await?;
+        let query: Query = receive_in_time(&mut recv, format, MAX_MESSAGE).await?;
         // Workers wait for a slot, so that they can neither exhaust the memory nor delay a manager.
         let _slot = match transport::is_manager(connection) {
             true => None,

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::outdated::Outdated;
-use super::{CloseReason, is_unknown_ca};
+use super::{CloseReason, REQUEST_TIMEOUT, is_unknown_ca};
 
 /// Why a message could not be sent or received.
 #[derive(Debug, thiserror::Error)]
@@ -100,15 +100,14 @@ pub fn decode<T: DeserializeOwned>(format: Format, bytes: &[u8]) -> Result<T, St
     Ok(message)
 }
 
-/// Same as [`receive`], with a time limit.
-pub async fn receive_within<T: DeserializeOwned>(
+/// Same as [`receive`], with [`REQUEST_TIMEOUT`] as its time limit.
+pub async fn receive_in_time<T: DeserializeOwned>(
     stream: &mut RecvStream,
     format: Format,
     limit: usize,
-    time_limit: Duration,
 ) -> Result<T, StreamError> {
-    let received = timeout(time_limit, receive(stream, format, limit)).await;
-    received.map_err(|_| StreamError::Timeout(time_limit))?
+    let received = timeout(REQUEST_TIMEOUT, receive(stream, format, limit)).await;
+    received.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))?
 }
 
 /// Sends a frame from overlay-gossip, preceded by its 32-bit length.
