@@ -91,25 +91,14 @@ fn describe(state: &ClusterState, command: &Command) -> Option<(&'static str, St
         Command::NetworkSwitch { name, .. } => ("network.encrypt", name.clone()),
         Command::ServiceCreate { spec, .. } => ("service.create", spec.name.clone()),
         Command::ServiceUpdate { name, .. } => ("service.update", name.clone()),
-        Command::SwarmServiceSet(Service { name, .. }, _) => (
-            choose(
-                &state.service(name).is_some(),
-                "service.update",
-                "service.create",
-            ),
-            name.clone(),
-        ),
-        Command::NetworkIngress(name, to, _) => {
-            let is_docker = *to == Ingress::Docker;
-            (
-                choose(
-                    &is_docker,
-                    "network.ingress-docker",
-                    "network.ingress-overlay-dp",
-                ),
-                name.clone(),
-            )
+        Command::SwarmServiceSet(Service { name, .. }, _) => match state.service(name) {
+            Some(_) => ("service.update", name.clone()),
+            None => ("service.create", name.clone()),
+        },
+        Command::NetworkIngress(name, Ingress::Docker, _) => {
+            ("network.ingress-docker", name.clone())
         }
+        Command::NetworkIngress(name, ..) => ("network.ingress-overlay-dp", name.clone()),
         Command::ServiceRemove { name } => ("service.remove", name.clone()),
         Command::PolicyAdd { spec } => ("policy.add", spec.name.clone()),
         Command::PolicyRemove { name } => ("policy.remove", name.clone()),
