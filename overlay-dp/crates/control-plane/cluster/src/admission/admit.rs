@@ -20,12 +20,8 @@ use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
 use crate::transport::wire::{Request, Response};
 
-fn authority(raft: &Raft) -> Result<Authority, RequestError> {
-    read(raft, |state| Authority::of(state.secrets()))
-}
-
 fn certify(raft: &Raft, csr: &[u8], id: HostId, manager: bool) -> Result<Vec<u8>, RequestError> {
-    authority(raft)?
+    read(raft, |state| Authority::of(state.secrets()))?
         .certify(csr, id, manager)
         .map_err(|_| denied("the certificate request is malformed"))
 }

@@ -196,18 +196,11 @@ pub async fn find_manager(
         ca: [0; _],
         secret: [0; _],
     };
+    let trusted = token.unwrap_or(&of_no_cluster);
     let mut addresses = resolve_for(addr, config.vtep).await?;
     let found = loop {
         let addr = addresses.remove(0);
-        match request_unauthenticated(
-            &endpoint,
-            addr,
-            token.unwrap_or(&of_no_cluster),
-            None,
-            config,
-        )
-        .await
-        {
+        match request_unauthenticated(&endpoint, addr, trusted, None, config).await {
             Err(Error::OtherCluster(_)) if token.is_none() => break Ok(addr),
             Err(_) if !addresses.is_empty() => {}
             outcome => break outcome.map(|_| addr),

@@ -127,15 +127,10 @@ impl ControlServer {
             },
         };
         let opened = timeout(REQUEST_TIMEOUT, connection.accept_bi()).await;
-        let (out, recv) = opened.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
-        let joiner =
-            || Requester::Joiner(connection.remote_address(), transport::format(connection));
-        self.serve_stream(
-            from.map_or_else(joiner, Requester::Member),
-            (out, recv),
-            limit,
-        )
-        .await
+        let stream = opened.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        let joiner = Requester::Joiner(connection.remote_address(), transport::format(connection));
+        let from = from.map_or(joiner, Requester::Member);
+        self.serve_stream(from, stream, limit).await
     }
 
     async fn serve_stream(

@@ -261,12 +261,9 @@ impl Identity {
         let (mut former_ca, mut earlier_cas) =
             (previous.former_ca.clone(), previous.earlier_cas.clone());
         if previous.ca != self.ca {
-            earlier_cas.extend(
-                (!former_ca.is_empty())
-                    .then(|| fingerprint(&former_ca))
-                    .iter()
-                    .flatten(),
-            );
+            if !former_ca.is_empty() {
+                earlier_cas.extend(fingerprint(&former_ca));
+            }
             former_ca.clone_from(&previous.ca);
         }
         Identity {
