@@ -1,6 +1,6 @@
 //! Errors, and what to do about them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use overlay_core::cluster_state::Refusal;
 use overlay_core::format::EncodeError;
@@ -65,6 +65,18 @@ pub enum OpenError {
     /// Raft refused to start.
     #[error("the cluster state can't be used: {0}; see the log, and restart the agent")]
     Stopped(String),
+}
+
+impl OpenError {
+    pub(crate) fn io(path: &Path, source: std::io::Error) -> OpenError {
+        let path = path.to_owned();
+        OpenError::Io { path, source }
+    }
+
+    pub(crate) fn damaged(path: &Path, problem: impl ToString) -> OpenError {
+        let (path, problem) = (path.to_owned(), problem.to_string());
+        OpenError::Damaged { path, problem }
+    }
 }
 
 /// Why a command wasn't carried out.

@@ -129,10 +129,8 @@ impl Raft {
     ) -> Result<Raft, OpenError> {
         let config = timings.config()?;
         let file = Arc::new(file);
-        let mut machine = Machine::load(file.clone()).map_err(|problem| OpenError::Damaged {
-            path: file.path.clone(),
-            problem,
-        })?;
+        let machine = Machine::load(file.clone());
+        let mut machine = machine.map_err(|problem| OpenError::damaged(&file.path, problem))?;
         let (applied, versions) = (machine.applied(), machine.versions());
         let sender = Arc::new(Sender {
             me,

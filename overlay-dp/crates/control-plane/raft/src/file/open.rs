@@ -42,12 +42,7 @@ impl RaftFile {
                 builder.create_with_backend(Backend::open(&path)?)
             })
         }));
-        opened.unwrap_or_else(|_| {
-            Err(OpenError::Damaged {
-                path,
-                problem: "its pages don't fit together".to_owned(),
-            })
-        })
+        opened.unwrap_or_else(|_| Err(OpenError::damaged(&path, "its pages don't fit together")))
     }
 
     /// Creates the file in `dir`, either complete or not at all.
@@ -100,10 +95,7 @@ impl RaftFile {
         let mut file = RaftFile::new(path, db);
         let damaged = |error| unusable(path, error);
         let head = file.meta::<Head>(HEAD).map_err(damaged)?;
-        let head = head.ok_or_else(|| OpenError::Damaged {
-            path: path.to_owned(),
-            problem: "it has no beginning".to_owned(),
-        })?;
+        let head = head.ok_or_else(|| OpenError::damaged(path, "it has no beginning"))?;
         head.check(path, me)?;
         *file.head.get_mut() = head;
         file.verify().map_err(damaged)?;
@@ -174,23 +166,14 @@ fn unusable(path: &Path, error: FileError) -> OpenError {
         FileError::Db(redb::Error::Io(source))
             if !matches!(source.kind(), InvalidData | UnexpectedEof) =>
         {
-            OpenError::Io {
-                path: path.to_owned(),
-                source,
-            }
+            OpenError::io(path, source)
         }
-        error => OpenError::Damaged {
-            path: path.to_owned(),
-            problem: error.to_string(),
-        },
+        error => OpenError::damaged(path, error),
     }
 }
 
 fn make(dir: &Path, me: HostId, seed: Option<&Seed>) -> Result<(), OpenError> {
-    let failed = |source| OpenError::Io {
-        path: dir.to_owned(),
-        source,
-    };
+    let failed = |source| OpenError::io(dir, source);
     let mut builder = fs::DirBuilder::new();
     builder
         .recursive(true)
@@ -231,8 +214,6 @@ fn peek(path: &Path) -> Option<Head> {
 }
 
 fn exists(path: &Path) -> Result<bool, OpenError> {
-    path.try_exists().map_err(|source| OpenError::Io {
-        path: path.to_owned(),
-        source,
-    })
+    path.try_exists()
+        .map_err(|source| OpenError::io(path, source))
 }
