@@ -11,7 +11,7 @@ use netlink_packet_netfilter::nftables::{
 
 use super::rule::verdict;
 use super::table::Command;
-use super::{Family, Field, Value};
+use super::{Field, Value};
 use crate::socket::{Message, attribute, attributes, invalid, nested};
 
 const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
@@ -19,14 +19,6 @@ const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_LIST_ELEM: u16 = 1;
 const NFTA_SET_FIELD_LEN: u16 = 1;
 const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
-/// nft's type for plain numbers.
-const TYPE_INTEGER: u32 = 4;
-/// What maps may have as their data, other than verdicts.
-const DATA_FIELDS: [Field; 3] = [
-    Field::DestinationPort,
-    Field::Destination(Family::Ipv4),
-    Field::Destination(Family::Ipv6),
-];
 /// nft shifts the type of a concatenation by this many bits for each field.
 const TYPE_BITS: u32 = 6;
 /// Elements in one message. Their attribute must stay below 64 KiB.
@@ -193,15 +185,9 @@ impl Set {
         if let Some(data_type) = self.data_type {
             flags |= SetFlags::Map;
             attributes.push(SetAttribute::DataType(data_type));
-            let data = DATA_FIELDS
-                .map(Field::layout)
-                .into_iter()
-                .find(|(_, it)| *it == data_type);
-            attributes.extend(data.map(|(len, _)| SetAttribute::DataLen(len)));
-        }
-        if self.key_type == TYPE_INTEGER {
-            let is_ipv4 = self.data_type == Some(Field::Destination(Family::Ipv4).layout().1);
-            attributes.push(SetAttribute::UserData(typeof_slots(is_ipv4)));
+            // Ports are the only data other than verdicts, which need no length.
+            let (port_len, port_type) = Field::DestinationPort.layout();
+            attributes.extend((data_type == port_type).then_some(SetAttribute::DataLen(port_len)));
         }
         if !self.interval_fields.is_empty() {
             flags |= SetFlags::Interval | SetFlags::Concat;
@@ -219,29 +205,6 @@ impl Set {
         attributes.push(SetAttribute::Flags(flags));
         NfTablesMessage::NewSet(SetMessage { attributes })
     }
-}
-
-/// The user data from which nft lists `typeof numgen inc mod 2 : ip daddr`. Plain numbers have no type
-/// name, so without it a saved ruleset would not load again.
-fn typeof_slots(is_ipv4: bool) -> Vec<u8> {
-    let item = |kind: u8, value: &[u8]| [&[kind, value.len() as u8], value].concat();
-    let numbers = |all: &[u32]| -> Vec<u8> {
-        (0..)
-            .zip(all)
-            .flat_map(|(kind, it)| item(kind, &it.to_ne_bytes()))
-            .collect()
-    };
-    let expression = |kind, fields: &[u32]| [numbers(&[kind]), item(1, &numbers(fields))].concat();
-    // PROTO_DESC_IP and IPHDR_DADDR, or PROTO_DESC_IP6 and IP6HDR_DADDR
-    let daddr = if is_ipv4 { [12, 12] } else { [13, 9] };
-    [
-        // NFTNL_UDATA_SET_KEYBYTEORDER (host) and _DATABYTEORDER (big endian)
-        numbers(&[1, 2]),
-        // _KEY_TYPEOF (EXPR_NUMGEN) and _DATA_TYPEOF (EXPR_PAYLOAD)
-        item(3, &expression(23, &[0, 2, 0])),
-        item(4, &expression(7, &daddr)),
-    ]
-    .concat()
 }
 
 /// A message about a set.
