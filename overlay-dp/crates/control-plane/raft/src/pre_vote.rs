@@ -99,7 +99,7 @@ async fn await_support(core: Arc<Core>, voter: HostId) -> HostId {
     let request = || VoteRequest::new(Vote::new(TERM, core.me.0), None);
     loop {
         let retry = sleep(core.timings.election.0);
-        let store = core.store_of(voter);
+        let store = core.store_of(voter).unwrap_or_default();
         let response = core.call.call(voter.0, store, Request::Vote(request()));
         // openraft's metrics lack the last entry's term, so this manager gets the same request.
         if let Ok(Response::Vote(theirs)) = response.await

@@ -382,7 +382,7 @@ impl Core {
             None => Ok(None),
             Some(me) if me == self.me => Ok(self.own_read_index().await),
             Some(leader) => {
-                let store = self.store_of(leader);
+                let store = self.store_of(leader).unwrap_or_default();
                 let request = Request::ReadIndex;
                 match self.call.call(leader.0, store, request).await {
                     Ok(Response::ReadIndex(index)) => Ok(index),
@@ -408,14 +408,11 @@ impl Core {
         }
     }
 
-    pub fn store_of(&self, host: HostId) -> StoreId {
+    /// The store of a member. `None` if `host` is no member.
+    pub fn store_of(&self, host: HostId) -> Option<StoreId> {
         let metrics = self.raft.metrics();
         let config = metrics.borrow().membership_config.clone();
-        config
-            .membership()
-            .get_node(&host.0)
-            .copied()
-            .unwrap_or_default()
+        config.membership().get_node(&host.0).copied()
     }
 
     fn settled(&self) -> bool {

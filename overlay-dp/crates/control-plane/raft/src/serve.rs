@@ -90,7 +90,8 @@ impl Core {
         };
         self.leader_lately().is_none_or(|leader| leader == host)
             || self.applied.read().machine.as_ref().is_none_or(manages)
-            || self.is_member(host)
+            // A former manager remains a member until it knows that it has lost its vote.
+            || self.store_of(host).is_some()
     }
 
     fn leader_lately(&self) -> Option<HostId> {
@@ -99,14 +100,6 @@ impl Core {
         }
         let (when, leader) = (*self.led.lock())?;
         (when.elapsed() < self.timings.fresh(*self.distance.lock())).then_some(leader)
-    }
-
-    /// A former manager remains a member until it knows that it has lost its vote.
-    fn is_member(&self, host: HostId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        membership.get_node(&host.0).is_some()
     }
 
     /// A leader's message only counts while no later vote is known.
