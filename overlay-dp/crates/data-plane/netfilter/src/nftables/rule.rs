@@ -12,6 +12,7 @@ use netlink_packet_netfilter::nftables::{
     Register, Verdict, VerdictAttribute,
 };
 
+use super::set::value_of;
 use super::{Family, Field, Value};
 
 const LINK_HEADER: u32 = 0;
@@ -167,17 +168,10 @@ impl Rule {
     /// Requires these bytes at an offset from the transport header.
     pub fn has_bytes(mut self, offset: usize, bytes: &[u8]) -> Rule {
         const REGISTER_LEN: usize = 16;
-        for (at, part) in (offset..)
-            .step_by(REGISTER_LEN)
-            .zip(bytes.chunks(REGISTER_LEN))
-        {
+        let offsets = (offset as u32..).step_by(REGISTER_LEN);
+        for (at, part) in offsets.zip(bytes.chunks(REGISTER_LEN)) {
             self = self
-                .payload(
-                    TRANSPORT_HEADER,
-                    at as u32,
-                    part.len() as u32,
-                    Register::Reg1,
-                )
+                .payload(TRANSPORT_HEADER, at, part.len() as u32, Register::Reg1)
                 .compare(Operator::Equal, part.to_vec());
         }
         self
@@ -289,13 +283,8 @@ impl Rule {
     pub fn add_to_set(self, fields: &[Field], set: &str) -> Rule {
         // NFTA_DYNSET_SET_NAME; then _OP (ADD), _SREG_KEY
         let name = DefaultNla::new(1, [set.as_bytes(), &[0]].concat());
-        self.load_all(fields, 0).push(Expressions::Other {
-            expression_type: "dynset".to_owned(),
-            attributes: [name]
-                .into_iter()
-                .chain(numbers(&[(3, 0), (4, 1)]))
-                .collect(),
-        })
+        let attributes = [name].into_iter().chain(numbers(&[(3, 0), (4, 1)]));
+        self.load_all(fields, 0).untyped("dynset", attributes)
     }
 
     /// `FIELDS vmap @MAP`
@@ -390,11 +379,9 @@ impl Rule {
             } if expression_type == "counter" => Some(attributes),
             _ => None,
         })?;
-        let is_packets =
-            |it: &&DefaultNla| it.kind() == NFTA_COUNTER_PACKETS && it.value_len() == 8;
-        let mut bytes = [0; 8];
-        counter.iter().find(is_packets)?.emit_value(&mut bytes);
-        Some(u64::from_be_bytes(bytes))
+        let is_packets = |attribute: &&DefaultNla| attribute.kind() == NFTA_COUNTER_PACKETS;
+        let bytes = value_of(counter.iter().find(is_packets)?);
+        bytes.try_into().ok().map(u64::from_be_bytes)
     }
 
     fn local_address(self, address: u32) -> Rule {
@@ -409,21 +396,23 @@ impl Rule {
         self
     }
 
-    /// An expression for which the netlink crate has no type, with 32-bit attributes.
-    fn other(self, name: &str, attributes: &[(u16, u32)]) -> Rule {
+    /// An expression for which the netlink crate has no type.
+    fn untyped(self, name: &str, attributes: impl Iterator<Item = DefaultNla>) -> Rule {
         self.push(Expressions::Other {
             expression_type: name.to_owned(),
-            attributes: numbers(attributes).collect(),
+            attributes: attributes.collect(),
         })
+    }
+
+    /// Same as [`Rule::untyped`], with 32-bit attributes.
+    fn other(self, name: &str, attributes: &[(u16, u32)]) -> Rule {
+        self.untyped(name, numbers(attributes))
     }
 
     /// Same as [`Rule::other`], with a last attribute that is a single byte.
     fn other_with_byte(self, name: &str, attributes: &[(u16, u32)], last: (u16, u8)) -> Rule {
         let last = DefaultNla::new(last.0, vec![last.1]);
-        self.push(Expressions::Other {
-            expression_type: name.to_owned(),
-            attributes: numbers(attributes).chain([last]).collect(),
-        })
+        self.untyped(name, numbers(attributes).chain([last]))
     }
 
     /// Loads a field into the data registers, `at` bytes from their start.

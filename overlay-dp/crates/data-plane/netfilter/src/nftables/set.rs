@@ -276,7 +276,7 @@ fn field_lengths(description: &[SetDescription]) -> Vec<u32> {
     fields.filter_map(length).collect()
 }
 
-fn value_of(attribute: &DefaultNla) -> Vec<u8> {
+pub(super) fn value_of(attribute: &DefaultNla) -> Vec<u8> {
     let mut bytes = vec![0; attribute.value_len()];
     attribute.emit_value(&mut bytes);
     bytes

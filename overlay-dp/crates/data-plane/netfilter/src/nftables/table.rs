@@ -126,6 +126,7 @@ impl Table {
     /// The commands that turn `before` into this table. They touch only chains and elements that
     /// differ. Neither sets nor base chains change their type.
     pub(crate) fn commands(&self, before: &Table, table: &str) -> Vec<Command> {
+        let flush = |chain: &String| (0, NfTablesMessage::DeleteRule(rules_of(table, chain)));
         let mut all = Vec::new();
         for (name, chain) in &self.chains {
             if !before.chains.contains_key(name) {
@@ -139,39 +140,19 @@ impl Table {
         for (name, chain) in &self.chains {
             match before.chains.get(name) {
                 Some(old) if old.rules == chain.rules => continue,
-                Some(_) => all.push((0, NfTablesMessage::DeleteRule(rules_of(table, name)))),
+                Some(_) => all.push(flush(name)),
                 None => {}
             }
-            for rule in &chain.rules {
-                let mut message = rules_of(table, name);
-                let expressions = rule.0.iter().cloned().map(Into::into).collect();
-                message
-                    .attributes
-                    .push(RuleAttribute::Expressions(expressions));
-                all.push((
-                    NLM_F_CREATE | NLM_F_APPEND,
-                    NfTablesMessage::NewRule(message),
-                ));
-            }
+            all.extend(chain.rules.iter().map(|rule| appending(table, name, rule)));
         }
         // Rules refer to sets and chains, and maps to chains. Nothing can be deleted while it is referred to.
-        let chains = before
-            .chains
-            .keys()
-            .filter(|it| !self.chains.contains_key(*it));
-        all.extend(
-            chains
-                .clone()
-                .map(|name| (0, NfTablesMessage::DeleteRule(rules_of(table, name)))),
-        );
+        let is_gone = |chain: &&String| !self.chains.contains_key(*chain);
+        let chains = before.chains.keys().filter(is_gone);
+        all.extend(chains.clone().map(flush));
         let sets = before.sets.keys().filter(|it| !self.sets.contains_key(*it));
         all.extend(sets.map(|name| Set::deletion(table, name)));
-        all.extend(chains.map(|name| {
-            (
-                0,
-                NfTablesMessage::DeleteChain(chain_message(table, name, None)),
-            )
-        }));
+        let chains = chains.map(|name| chain_message(table, name, None));
+        all.extend(chains.map(|message| (0, NfTablesMessage::DeleteChain(message))));
         all
     }
 }
@@ -192,6 +173,15 @@ fn compare<T>(
     changed
         .chain(added.map(|name| format!("{what} {name} is unexpected")))
         .collect()
+}
+
+/// The command that appends a rule to a chain.
+fn appending(table: &str, chain: &str, rule: &Rule) -> Command {
+    let RuleMessage { mut attributes } = rules_of(table, chain);
+    let expressions = rule.0.iter().cloned().map(Into::into).collect();
+    attributes.push(RuleAttribute::Expressions(expressions));
+    let message = NfTablesMessage::NewRule(RuleMessage { attributes });
+    (NLM_F_CREATE | NLM_F_APPEND, message)
 }
 
 fn chain_message(table: &str, name: &str, base: Option<BaseChain>) -> ChainMessage {

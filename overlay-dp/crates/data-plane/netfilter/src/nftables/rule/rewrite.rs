@@ -64,27 +64,17 @@ impl Rule {
     /// Stores the address in the first register.
     fn store_address(self, field: Field) -> Rule {
         let place = (field.offset(), field.layout().0);
-        let in_header =
-            |rule: Rule, checksum| rule.store(Register::Reg1, NETWORK_HEADER, place, checksum);
-        let in_quote = |rule: Rule| {
-            rule.store(
-                Register::Reg1,
-                TRANSPORT_HEADER,
-                place,
-                Some(ICMP_CHECKSUM_OFFSET),
-            )
-        };
+        let store = |rule: Rule, base, checksum| rule.store(Register::Reg1, base, place, checksum);
+        let in_quote = |rule: Rule| store(rule, TRANSPORT_HEADER, Some(ICMP_CHECKSUM_OFFSET));
         match field {
-            Field::QuotedSource(Family::Ipv4) | Field::QuotedDestination(Family::Ipv4) => {
-                self.with_quoted_checksum(in_quote)
-            }
-            Field::QuotedSource(Family::Ipv6) | Field::QuotedDestination(Family::Ipv6) => {
-                in_quote(self)
-            }
+            Field::QuotedSource(family) | Field::QuotedDestination(family) => match family {
+                Family::Ipv4 => self.with_quoted_checksum(in_quote),
+                Family::Ipv6 => in_quote(self),
+            },
             Field::Source(Family::Ipv4) | Field::Destination(Family::Ipv4) => {
-                in_header(self, Some(IPV4_CHECKSUM_OFFSET))
+                store(self, NETWORK_HEADER, Some(IPV4_CHECKSUM_OFFSET))
             }
-            _ => in_header(self, None),
+            _ => store(self, NETWORK_HEADER, None),
         }
     }
 
