@@ -71,11 +71,8 @@ impl Machine {
         let Some(version) = self.applied.read().version() else {
             return;
         };
-        self.version.send_if_modified(|current| {
-            let changed = *current != version;
-            *current = version;
-            changed
-        });
+        self.version
+            .send_if_modified(|current| std::mem::replace(current, version) != version);
     }
 }
 
@@ -235,9 +232,7 @@ pub(crate) fn meta(last: Option<LogId>, membership: StoredMembership) -> Snapsho
 
 /// A snapshot as stored in the file.
 pub(crate) fn join(meta: &SnapshotMeta, data: &[u8]) -> Vec<u8> {
-    let mut bytes = encode(meta);
-    bytes.extend_from_slice(data);
-    bytes
+    [encode(meta).as_slice(), data].concat()
 }
 
 /// What [`join`] was given.

@@ -7,10 +7,7 @@ const TAG: usize = 8;
 /// Puts a checksum in front of `body`. It also covers `place`, so that a value that was moved
 /// counts as damaged.
 pub(crate) fn seal(place: &str, body: &[u8]) -> Vec<u8> {
-    let mut sealed = Vec::with_capacity(TAG + body.len());
-    sealed.extend_from_slice(&tag(place, body));
-    sealed.extend_from_slice(body);
-    sealed
+    [tag(place, body).as_slice(), body].concat()
 }
 
 /// The body that [`seal`] was given, unless it has changed since.
