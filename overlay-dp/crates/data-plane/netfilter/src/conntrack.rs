@@ -81,10 +81,7 @@ pub fn delete(filter: Filter, is_stale: impl Fn(&Flow) -> bool) -> io::Result<us
 /// # Errors
 /// Fails if the kernel refuses.
 pub fn for_each(filter: Filter, mut visit: impl FnMut(Flow)) -> io::Result<()> {
-    dump(filter, |_, entry| {
-        flow(&entry).into_iter().for_each(&mut visit);
-        Ok(())
-    })
+    for_each_with_state(filter, |flow, _| visit(flow))
 }
 
 /// Same as [`for_each`], with whether each entry is open. A closed TCP connection stays for up to two minutes.

@@ -6,6 +6,7 @@
 //! Requests block until the kernel has answered.
 #![forbid(unsafe_code)]
 
+mod attributes;
 pub mod conntrack;
 pub mod firewall;
 pub mod monitor;

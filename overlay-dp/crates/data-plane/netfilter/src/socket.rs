@@ -3,15 +3,16 @@
 use std::io::{self, ErrorKind};
 
 use netlink_packet_core::{
-    DefaultNla, Emitable as _, NLA_F_NESTED, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST,
-    NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage, Nla, NlaBuffer,
-    NlasIterator,
+    DefaultNla, Emitable as _, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE,
+    NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage, Nla, NlaBuffer, NlasIterator,
 };
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
+
+use crate::attributes::Attributes;
 
 /// Size of the receive buffer in bytes. The kernel's datagrams are smaller.
 pub(crate) const BUFFER: usize = 1 << 16;
@@ -140,10 +141,7 @@ pub(crate) fn parse(message: &Message<'_>) -> io::Result<NetfilterMessage> {
 
 /// The value of a message's attribute, which is cheaper than parsing all of them.
 pub(crate) fn attribute<'a>(message: &Message<'a>, kind: u16) -> Option<&'a [u8]> {
-    let mut all = attributes(message.payload().get(HEADER_LEN..)?);
-    let found = all.find(|nla| nla.kind() == kind)?;
-    let end = found.length().into();
-    found.into_inner().get(NLA_HEADER_SIZE..end)
+    Attributes::of(message).get(kind).map(|value| value.0)
 }
 
 pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {

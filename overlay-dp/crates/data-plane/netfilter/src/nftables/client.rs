@@ -17,8 +17,7 @@ use netlink_packet_netfilter::{
 
 use super::rule::NF_ACCEPT;
 use super::set::{Element, elements_in, elements_of};
-use super::table::ChainKind;
-use super::table::{Command, rules_of};
+use super::table::{ChainKind, Command, rules_of};
 use super::{BaseChain, Chain, Rule, Set, Table, Value};
 use crate::socket::{Message, Socket, attribute, if_found, invalid, message, parse};
 
@@ -192,10 +191,8 @@ impl Nftables {
     fn elements(&mut self, table: &str, set: &str) -> io::Result<Vec<Element>> {
         let mut all = Vec::new();
         let request = NfTablesMessage::GetSetElement(elements_of(table, set));
-        if_found(
-            self.0
-                .dump(self.1, request, |list| elements_in(list, &mut all)),
-        )?;
+        let add = |list: &Message<'_>| elements_in(list, &mut all);
+        if_found(self.0.dump(self.1, request, add))?;
         Ok(all)
     }
 
@@ -255,7 +252,10 @@ impl Nftables {
         let attributes = vec![SetAttribute::Table(table.to_owned())];
         let request = NfTablesMessage::GetSet(SetMessage { attributes });
         if_found(self.0.dump(self.1, request, |reply| {
-            all.extend([set_in(reply)?]);
+            let Some(NfTablesMessage::NewSet(set)) = contents(reply)? else {
+                return Err(invalid("the kernel's reply describes no set"));
+            };
+            all.extend([Set::listed(set)]);
             Ok(())
         }))?;
         Ok(all)
@@ -341,11 +341,4 @@ fn expression(element: ListAttribute<ExpressionAttribute>) -> Expressions {
         expression_type,
         attributes: Vec::new(),
     }
-}
-
-fn set_in(reply: &Message<'_>) -> io::Result<(String, Set)> {
-    let Some(NfTablesMessage::NewSet(message)) = contents(reply)? else {
-        return Err(invalid("the kernel's reply describes no set"));
-    };
-    Ok(Set::listed(message))
 }

@@ -1,9 +1,9 @@
 //! Translates a rule of nftables from its netlink attributes. The numbers are those in
 //! linux/netfilter/nf_tables.h, and comments list an expression's attributes in that order. No I/O.
 
-use super::attributes::Attributes;
 use super::translator::{REGISTER_LEN, Translator};
 use super::{matches, targets};
+use crate::attributes::Attributes;
 use crate::firewall::rule::{Field, Lookup, Operand, Rule, Side, Statement, Test, Verdict};
 
 const NFTA_RULE_HANDLE: u16 = 3;

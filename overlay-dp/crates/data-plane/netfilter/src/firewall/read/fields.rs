@@ -1,8 +1,8 @@
 //! Translates the expressions of nftables that read or write a packet's fields. Each function lists its
 //! attributes in the order of their numbers, and returns `None` if the effect is not known. No I/O.
 
-use super::attributes::Attributes;
 use super::translator::{MAX_LEN, REGISTER_LEN, Translator};
+use crate::attributes::Attributes;
 use crate::firewall::rule::{Field, Operand, Side, Statement, Test, Verdict};
 
 const NFT_CT_MARK: u32 = 3;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
 
-use super::attributes::Attributes;
 use super::sets::{Data, Element, Set};
+use crate::attributes::Attributes;
 use crate::firewall::rule::{Field, Side};
 use crate::socket::{Socket, invalid};
 

@@ -1,6 +1,5 @@
 //! Finds the host's base chains, in nftables and in iptables-legacy.
 
-mod attributes;
 mod expressions;
 mod fields;
 mod ipset;
@@ -21,9 +20,9 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::{ChainMessage, NfTablesMessage};
 
 use super::rule::{ChainName, legacy_program};
+use crate::attributes::Attributes;
 use crate::nftables::{Family, Hook, Nftables};
 use crate::socket::Socket;
-use attributes::Attributes;
 use ipset::Ipset;
 use listing::Listing;
 pub use table::Runner;

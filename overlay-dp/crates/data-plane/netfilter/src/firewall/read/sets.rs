@@ -5,8 +5,8 @@ use std::io;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::{NfTablesMessage, SetFlags};
 
-use super::attributes::Attributes;
 use super::expressions::verdict;
+use crate::attributes::Attributes;
 use crate::firewall::rule::Verdict;
 use crate::nftables::set::{elements_of, set_named};
 use crate::socket::{Socket, invalid};

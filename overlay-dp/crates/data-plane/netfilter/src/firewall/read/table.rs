@@ -9,10 +9,10 @@ use std::rc::Rc;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 
-use super::attributes::Attributes;
 use super::expressions;
 use super::listing::{self, Listing};
 use super::sets::{self, Set};
+use crate::attributes::Attributes;
 use crate::firewall::rule::{Rule, Statement, Verdict};
 use crate::nftables::table::rules_of;
 use crate::socket::Socket;

@@ -8,7 +8,7 @@ use netlink_packet_core::Emitable;
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 
 use super::{Table, append};
-use crate::firewall::read::attributes::Attributes;
+use crate::attributes::Attributes;
 use crate::firewall::read::sets::SetBuilder;
 use crate::firewall::read::{Base, Firewall};
 use crate::firewall::rule::ChainName;

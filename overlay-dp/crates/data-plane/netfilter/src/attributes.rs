@@ -20,10 +20,8 @@ impl<'a> Attributes<'a> {
 
     /// The items of a nested list. A missing list has none.
     pub fn list(self, kind: u16) -> impl Iterator<Item = Attributes<'a>> {
-        self.get(kind)
-            .unwrap_or_default()
-            .all()
-            .map(|(_, item)| item)
+        let list = self.get(kind).unwrap_or_default();
+        list.all().map(|(_, item)| item)
     }
 
     pub fn byte(self, kind: u16) -> Option<u8> {
@@ -51,10 +49,8 @@ impl<'a> Attributes<'a> {
     fn all(self) -> impl Iterator<Item = (u16, Attributes<'a>)> {
         attributes(self.0).filter_map(|attribute| {
             let (kind, end) = (attribute.kind(), attribute.length().into());
-            Some((
-                kind,
-                Attributes(attribute.into_inner().get(NLA_HEADER_SIZE..end)?),
-            ))
+            let value = attribute.into_inner().get(NLA_HEADER_SIZE..end)?;
+            Some((kind, Attributes(value)))
         })
     }
 }
