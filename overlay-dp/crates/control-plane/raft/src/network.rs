@@ -223,21 +223,17 @@ impl<T: Transport> RaftNetwork<Types> for Peer<T> {
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
+        use AppendEntriesResponse::{Conflict, HigherVote, PartialSuccess};
         let (vote, prev) = (rpc.vote, rpc.prev_log_id);
+        let mismatch = || unreachable(&CallError::Mismatch);
         match self.call(&Request::Append(rpc), &[]).await {
             // openraft asserts that this and the next case don't happen.
-            Ok(Response::Append(AppendEntriesResponse::HigherVote(theirs))) if theirs <= vote => {
-                Err(unreachable(&CallError::Mismatch))
-            }
-            Ok(Response::Append(AppendEntriesResponse::Conflict)) if prev.is_none() => {
-                Err(unreachable(&CallError::Mismatch))
-            }
+            Ok(Response::Append(HigherVote(theirs))) if theirs <= vote => Err(mismatch()),
+            Ok(Response::Append(Conflict)) if prev.is_none() => Err(mismatch()),
             // Our managers accept a message as a whole or not at all.
-            Ok(Response::Append(AppendEntriesResponse::PartialSuccess(_))) => {
-                Err(unreachable(&CallError::Mismatch))
-            }
+            Ok(Response::Append(PartialSuccess(_))) => Err(mismatch()),
             Ok(Response::Append(response)) => Ok(response),
-            Ok(_) => Err(unreachable(&CallError::Mismatch)),
+            Ok(_) => Err(mismatch()),
             Err(error) => Err(unreachable(&error)),
         }
     }
