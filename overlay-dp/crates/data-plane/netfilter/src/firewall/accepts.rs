@@ -122,7 +122,7 @@ impl Firewall {
                 return Err(io::Error::other("Docker binds a port to one address"));
             }
             if (base.hook, base.family) == (Hook::Output, Some(Family::Ipv4))
-                && let Some([jump]) = rules.chunks(1).find(|rule| has_jump(rule, MAPPINGS))
+                && let Some(jump) = rules.iter().find(|rule| jumps_to(rule, MAPPINGS))
                 && (are_expected || found.is_some_and(|text| text.contains(bridge)))
             {
                 self.has_mappings = true;
@@ -159,20 +159,10 @@ impl Firewall {
                     .is_some_and(|rest| rest.starts_with(':'))
             };
             if let Some(index) = missing_at(table, base.drops_by_policy, is_ours)? {
-                let others = table
-                    .rules(FORWARD)?
-                    .iter()
-                    .filter(|rule| !is_ours(rule))
-                    .cloned()
-                    .collect();
-                table.chains.insert(FORWARD.to_owned(), others);
+                retain(table, FORWARD, |rule| !is_ours(rule))?;
                 for side in ["-i", "-o"] {
-                    assume(
-                        table,
-                        FORWARD,
-                        index,
-                        &format!("{side} {routers} -j ACCEPT"),
-                    )?;
+                    let options = format!("{side} {routers} -j ACCEPT");
+                    assume(table, FORWARD, index, &options)?;
                 }
             }
             if self.has_mappings {
@@ -207,7 +197,11 @@ impl Firewall {
 
 /// Whether one of these rules jumps to a chain, under any condition.
 pub fn has_jump(rules: &[Rc<Rule>], chain: &str) -> bool {
-    rules.iter().any(|rule| matches!(rule.statements.last(), Some(Statement::Verdict(Verdict::Jump(to))) if to == chain))
+    rules.iter().any(|rule| jumps_to(rule, chain))
+}
+
+fn jumps_to(rule: &Rule, chain: &str) -> bool {
+    matches!(rule.statements.last(), Some(Statement::Verdict(Verdict::Jump(to))) if to == chain)
 }
 
 /// Whether a rule leads one of these ports to a container's port with the same number.
@@ -218,9 +212,14 @@ fn maps(rule: &str, ports: Ports) -> bool {
 }
 
 fn assume(table: &mut Table, chain: &str, index: usize, options: &str) -> io::Result<()> {
+    table.insert(chain, index, assumed(chain, options))
+}
+
+/// A rule that Docker or the agent has yet to add to a chain.
+fn assumed(chain: &str, options: &str) -> Rule {
     let mut rule = listing::translate(chain, 0, options, |_| false);
     rule.is_assumed = true;
-    table.insert(chain, index, rule)
+    rule
 }
 
 /// Adds the translation of Docker's ingress. The chain `base` jumps to `dockers`, one of [`DOCKERS_NAT`].
@@ -230,24 +229,27 @@ fn assume_translation(table: &mut Table, base: &str, dockers: &str) -> io::Resul
         return assume(table, INGRESS, end, "-j DNAT");
     }
     // The ingress will come before the chain for plain containers, which exempts clients on the host.
-    let jump = table
-        .rules(base)?
-        .chunks(1)
-        .position(|rule| has_jump(rule, dockers));
-    let mut rule = listing::translate(INGRESS, 0, "-j DNAT", |_| false);
-    rule.is_assumed = true;
-    table.insert(base, jump.unwrap_or_default(), rule)
+    let rules = table.rules(base)?;
+    let jump = rules.iter().position(|rule| jumps_to(rule, dockers));
+    table.insert(base, jump.unwrap_or_default(), assumed(INGRESS, "-j DNAT"))
 }
 
 /// Removes the rules that confine Docker's internal networks to their subnets. Docker's ingress may bypass
 /// them, and ours may not, but such containers aren't meant to reach a published port.
 fn omit_internal_networks(table: &mut Table) -> io::Result<()> {
     let confines = |text: &str| text.starts_with("! -s ") || text.starts_with("! -d ");
+    let is_kept = |rule: &Rule| !rule.name.text.as_deref().is_some_and(confines);
     for chain in ISOLATION {
-        let mut rules = table.rules(chain)?.to_vec();
-        rules.retain(|rule| !rule.name.text.as_deref().is_some_and(confines));
-        table.chains.insert(chain.to_owned(), rules.into());
+        retain(table, chain, is_kept)?;
     }
+    Ok(())
+}
+
+/// Removes all other rules from this copy of a chain.
+fn retain(table: &mut Table, chain: &str, is_kept: impl Fn(&Rule) -> bool) -> io::Result<()> {
+    let mut rules = table.rules(chain)?.to_vec();
+    rules.retain(|rule| is_kept(rule));
+    table.chains.insert(chain.to_owned(), rules.into());
     Ok(())
 }
 
@@ -305,10 +307,8 @@ fn missing_at(
         }
     }
     ours.retain(|(_, index)| (first..=last.unwrap_or(usize::MAX)).contains(index));
-    if [true, false]
-        .iter()
-        .all(|wanted| ours.iter().any(|(direction, _)| direction == wanted))
-    {
+    let has_direction = |wanted: bool| ours.iter().any(|(direction, _)| *direction == wanted);
+    if has_direction(true) && has_direction(false) {
         return Ok(None);
     }
     // Under the policy ACCEPT, the rules before the final one are the operator's exceptions.
@@ -336,14 +336,15 @@ fn drops_all(table: &mut Table, rule: &Rule, depth: usize) -> io::Result<bool> {
 
 /// A rule's verdict, if the rule matches all new connections.
 fn verdict_of_all(rule: &Rule) -> Option<&Verdict> {
-    rule.statements
-        .iter()
-        .find_map(|statement| match statement {
-            Statement::Require(test) if admits_new(test) => None,
-            Statement::Set(..) => None,
-            Statement::Verdict(verdict) => Some(Some(verdict)),
-            _ => Some(None),
-        })?
+    for statement in &rule.statements {
+        match statement {
+            Statement::Require(test) if admits_new(test) => {}
+            Statement::Set(..) => {}
+            Statement::Verdict(verdict) => return Some(verdict),
+            _ => break,
+        }
+    }
+    None
 }
 
 fn chain_of_all(rule: &Rule) -> Option<&str> {

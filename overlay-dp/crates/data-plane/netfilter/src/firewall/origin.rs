@@ -104,10 +104,8 @@ impl Origin {
         let unicast = logic.is_unicast(Block::Host, self.family());
         let present = outside
             .entrances_of(self.family())
-            .filter(|entrance| entrance.input == self.input);
-        present.fold(unicast, |rest, entrance| {
-            let is_present = logic.is_in_subnet(Block::Host, entrance.address.into());
-            logic.and_not(rest, is_present)
-        })
+            .filter(|entrance| entrance.input == self.input)
+            .map(|entrance| IpNetwork::from(entrance.address));
+        logic.except_subnets(unicast, Block::Host, present)
     }
 }

@@ -130,13 +130,8 @@ impl Outside {
     /// The condition that the client has a unicast address which is not excluded.
     pub(super) fn clients(&self, logic: &mut Logic, family: Family) -> Cond {
         let unicast = logic.is_unicast(Block::Client, family);
-        let excluded = self
-            .excluded
-            .iter()
-            .filter(|subnet| Family::of(subnet.ip()) == family);
-        excluded.fold(unicast, |rest, subnet| {
-            let is_inside = logic.is_in_subnet(Block::Client, *subnet);
-            logic.and_not(rest, is_inside)
-        })
+        let excluded = self.excluded.iter().copied();
+        let excluded = excluded.filter(|subnet| Family::of(subnet.ip()) == family);
+        logic.except_subnets(unicast, Block::Client, excluded)
     }
 }

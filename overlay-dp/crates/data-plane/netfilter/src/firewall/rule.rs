@@ -4,6 +4,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use super::read::{HOOKS, LEGACY_TABLES};
 use crate::nftables::Family;
 
 /// Bits of [`Field::State`].
@@ -177,14 +178,8 @@ impl ChainName {
     /// Whether this is a built-in chain of either kind of iptables.
     pub fn is_of_iptables(&self) -> bool {
         (self.is_legacy() || matches!(self.family, "ip" | "ip6"))
-            && matches!(
-                &*self.table,
-                "raw" | "mangle" | "nat" | "filter" | "security"
-            )
-            && matches!(
-                &*self.chain,
-                "PREROUTING" | "INPUT" | "FORWARD" | "OUTPUT" | "POSTROUTING"
-            )
+            && LEGACY_TABLES.iter().any(|(table, _)| *table == self.table)
+            && HOOKS.iter().any(|(_, chain)| *chain == self.chain)
     }
 }
 

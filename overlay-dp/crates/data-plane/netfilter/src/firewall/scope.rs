@@ -95,10 +95,9 @@ impl Destinations {
     fn condition(&self, logic: &mut Logic) -> Cond {
         match self {
             Destinations::Only(subnet) => logic.is_in_subnet(Block::Host, *subnet),
-            Destinations::AllExcept(subnets) => subnets.iter().fold(ALWAYS, |rest, subnet| {
-                let is_inside = logic.is_in_subnet(Block::Host, *subnet);
-                logic.and_not(rest, is_inside)
-            }),
+            Destinations::AllExcept(subnets) => {
+                logic.except_subnets(ALWAYS, Block::Host, subnets.iter().copied())
+            }
         }
     }
 }

@@ -30,17 +30,15 @@ impl Translator {
             Key::Mark => Field::Mark.into(),
             Key::PacketType => Operand::Constant(vec![libc::PACKET_HOST]),
             _ => {
-                self.store_unknown(
-                    register,
-                    match key {
-                        Key::Iifgroup | Key::Iifkind => vec![Field::InputName.into()],
-                        Key::Oifgroup | Key::Oifkind => vec![Field::OutputName.into()],
-                        Key::Priority | Key::Rtclassid | Key::Secmark | Key::Other(_) => {
-                            Operand::everything()
-                        }
-                        _ => Vec::new(),
-                    },
-                );
+                let inputs = match key {
+                    Key::Iifgroup | Key::Iifkind => vec![Field::InputName.into()],
+                    Key::Oifgroup | Key::Oifkind => vec![Field::OutputName.into()],
+                    Key::Priority | Key::Rtclassid | Key::Secmark | Key::Other(_) => {
+                        Operand::everything()
+                    }
+                    _ => Vec::new(),
+                };
+                self.store_unknown(register, inputs);
                 return Some(());
             }
         };
@@ -78,14 +76,8 @@ impl Translator {
             libc::NFT_CT_PROTO_DST => Field::Port(destination),
             other => {
                 let is_set_by_rules = other == libc::NFT_CT_LABELS;
-                self.store_unknown(
-                    register,
-                    if is_set_by_rules {
-                        Operand::everything()
-                    } else {
-                        Vec::new()
-                    },
-                );
+                let inputs = is_set_by_rules.then(Operand::everything);
+                self.store_unknown(register, inputs.unwrap_or_default());
                 return Some(());
             }
         };

@@ -35,7 +35,7 @@ pub const CONNTRACK_PRIORITY: i64 = -200;
 pub const DNAT_PRIORITY: i64 = -100;
 pub const SNAT_PRIORITY: i64 = 100;
 /// The tables of iptables-legacy, with their priorities.
-const LEGACY_TABLES: [(&str, i64); 5] = [
+pub const LEGACY_TABLES: [(&str, i64); 5] = [
     ("raw", -300),
     ("mangle", -150),
     ("nat", DNAT_PRIORITY),
@@ -43,7 +43,7 @@ const LEGACY_TABLES: [(&str, i64); 5] = [
     ("security", 50),
 ];
 /// The hooks in the order of their numbers, with the names of iptables' chains.
-const HOOKS: [(Hook, &str); 5] = [
+pub const HOOKS: [(Hook, &str); 5] = [
     (Hook::Prerouting, "PREROUTING"),
     (Hook::Input, "INPUT"),
     (Hook::Forward, "FORWARD"),

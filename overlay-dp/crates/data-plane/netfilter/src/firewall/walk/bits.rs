@@ -85,6 +85,19 @@ impl Logic {
         self.within(&address, &first, &last)
     }
 
+    /// Narrows a condition to the case that a block's address is in none of these subnets.
+    pub fn except_subnets(
+        &mut self,
+        condition: Cond,
+        block: Block,
+        subnets: impl Iterator<Item = IpNetwork>,
+    ) -> Cond {
+        subnets.fold(condition, |rest, subnet| {
+            let is_inside = self.is_in_subnet(block, subnet);
+            self.and_not(rest, is_inside)
+        })
+    }
+
     /// Whether a block's address is a routable unicast one.
     pub fn is_unicast(&mut self, block: Block, family: Family) -> Cond {
         let ranges = match family {

@@ -202,27 +202,19 @@ impl Packet {
     /// Carries out a rewrite under a condition.
     pub fn rewrite(&mut self, logic: &mut Logic, when: Cond, rewrite: Rewrite) {
         let is_reply = self.stage.is_reply();
-        let pick = |original, reply| self.end(if is_reply { reply } else { original });
-        match rewrite {
-            Rewrite::Conntrack => self.is_tracked = logic.or(self.is_tracked, when),
-            Rewrite::Alias => self.set_end(
-                logic,
-                when,
+        // The side that changes, and the sides of the conntrack entry that a request and a reply take it from.
+        let (side, original, reply) = match rewrite {
+            Rewrite::Alias => (Side::Source, Side::OriginalSource, Side::ReplySource),
+            Rewrite::Destination => (Side::Destination, Side::ReplySource, Side::OriginalSource),
+            Rewrite::Source => (
                 Side::Source,
-                pick(Side::OriginalSource, Side::ReplySource),
+                Side::ReplyDestination,
+                Side::OriginalDestination,
             ),
-            Rewrite::Destination => self.set_end(
-                logic,
-                when,
-                Side::Destination,
-                pick(Side::ReplySource, Side::OriginalSource),
-            ),
-            Rewrite::Source => self.set_end(
-                logic,
-                when,
-                Side::Source,
-                pick(Side::ReplyDestination, Side::OriginalDestination),
-            ),
+            Rewrite::Conntrack => {
+                self.is_tracked = logic.or(self.is_tracked, when);
+                return;
+            }
             Rewrite::ResolveAlias => {
                 let (client, server) = if is_reply {
                     (Side::Destination, Side::Source)
@@ -231,8 +223,11 @@ impl Packet {
                 };
                 self.set_end(logic, when, client, self.client.clone());
                 self.set_end(logic, when, server, self.server.clone());
+                return;
             }
-        }
+        };
+        let end = self.end(if is_reply { reply } else { original });
+        self.set_end(logic, when, side, end);
     }
 
     /// Makes the conntrack entry lead a published port to the server.
