@@ -150,23 +150,20 @@ impl Follower {
         now: Instant,
     ) -> Result<Option<swim::Id>, Fault> {
         let frame: LeaderMessage = decode(self.format, frame).ok_or(Fault::Malformed)?;
-        if let LeaderMessage::Hello(id) = frame {
-            if self.greeted {
+        match frame {
+            LeaderMessage::Hello(_) if self.greeted => {
                 return Err(Fault::Protocol("a second greeting"));
             }
-            if id.host() != self.leader {
-                return Err(Fault::Protocol("the identity of another host"));
+            LeaderMessage::Hello(id) => {
+                if id.host() != self.leader {
+                    return Err(Fault::Protocol("the identity of another host"));
+                }
+                self.greeted = true;
+                view.up(self.leader);
+                view.add_candidate(self.leader, now);
+                return Ok(Some(id));
             }
-            self.greeted = true;
-            view.up(self.leader);
-            view.add_candidate(self.leader, now);
-            return Ok(Some(id));
-        }
-        if !self.greeted {
-            return Err(Fault::Protocol("no greeting"));
-        }
-        match frame {
-            LeaderMessage::Hello(_) => {}
+            _ if !self.greeted => return Err(Fault::Protocol("no greeting")),
             LeaderMessage::Snapshot {
                 vni,
                 at,
