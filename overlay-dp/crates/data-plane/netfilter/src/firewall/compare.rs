@@ -79,11 +79,8 @@ impl Firewall {
             survey.finish()?;
         }
         // Before conntrack, a rule that accepts can't tell ports with the same target apart.
-        if comparison
-            .changes
-            .iter()
-            .any(|change| !change.opens && change.remedy.is_some())
-        {
+        let has_accepting_remedy = |change: &Change| !change.opens && change.remedy.is_some();
+        if comparison.changes.iter().any(has_accepting_remedy) {
             let is_expected = |left: &Change| {
                 comparison.changes.iter().any(|change| {
                     change.remedy.is_none()
@@ -91,9 +88,8 @@ impl Firewall {
                             == (left.port, left.family, left.opens)
                 })
             };
-            if self
-                .find_changes(switch, ports)?
-                .changes
+            let remaining = self.find_changes(switch, ports)?.changes;
+            if remaining
                 .iter()
                 .any(|left| left.opens && !is_expected(left))
             {
@@ -263,16 +259,11 @@ impl Survey {
             self.bypassed_case(&all, index)
                 .map_or(all[index].present, |_| NEVER)
         }));
-        let goals = self
-            .cases
-            .iter()
-            .zip(all)
-            .zip(wanted)
-            .map(|((case, before), wanted)| Goal {
-                case,
-                before,
-                wanted,
-            });
+        let goals = self.cases.iter().enumerate().map(|(index, case)| Goal {
+            case,
+            before: all[index],
+            wanted: wanted[index],
+        });
         let goals = Vec::from_iter(goals.filter(|goal| goal.case.family() == change.family));
         remedy::find(firewall, &mut self.logic, &goals, change.opens)
     }

@@ -47,24 +47,17 @@ impl Firewall {
                 "{}: hook {:?}, priority {}, policy {policy}\n",
                 base.name, base.hook, base.priority
             );
-            self.visit(
-                base,
-                &mut listed,
-                |Rule {
-                     name, statements, ..
-                 }| {
-                    text += &match &name.text {
-                        Some(arguments) => format!("    -A {} {arguments}\n", name.chain),
-                        None => format!("    {} {statements:?}\n", name.chain),
-                    };
-                },
-            )?;
+            self.visit(base, &mut listed, |rule| {
+                let chain = &rule.name.chain;
+                text += &match &rule.name.text {
+                    Some(arguments) => format!("    -A {chain} {arguments}\n"),
+                    None => format!("    {chain} {:?}\n", rule.statements),
+                };
+            })?;
         }
-        text.extend(
-            self.legacy_error
-                .iter()
-                .map(|error| format!("iptables-legacy: {error}\n")),
-        );
+        if let Some(error) = &self.legacy_error {
+            text += &format!("iptables-legacy: {error}\n");
+        }
         Ok(text)
     }
 

@@ -49,22 +49,17 @@ impl Place {
                 base.name.is_of_iptables() && cause.path.iter().any(|chain| chain == USERS);
             places.push(top(base, if is_users { USERS } else { &base.name.chain }));
         }
-        for base in firewall
-            .bases
-            .iter()
-            .filter(|base| base.family == Some(family))
-        {
-            if base.is_iptables_forward()
+        for base in &firewall.bases {
+            if base.family == Some(family)
+                && base.is_iptables_forward()
                 && has_jump(&firewall.tables[base.table].rules(FORWARD)?, USERS)
             {
                 places.push(top(base, USERS));
             }
         }
         // Nothing can accept a packet before the first rule of this chain.
-        places.push(top(
-            &firewall.built_in(family, "mangle", Hook::Forward),
-            FORWARD,
-        ));
+        let mangle = firewall.built_in(family, "mangle", Hook::Forward);
+        places.push(top(&mangle, FORWARD));
         // The clients of `docker-proxy` pass no forward chain.
         let input = firewall.built_in(family, FILTER, Hook::Input);
         places.push(top(&input, &input.name.chain));

@@ -42,13 +42,8 @@ pub fn find(
         applied: Vec::new(),
     };
     if search.reach_goals()? {
-        return Ok(Some(
-            search
-                .applied
-                .into_iter()
-                .map(|applied| applied.command)
-                .collect(),
-        ));
+        let commands = search.applied.into_iter().map(|applied| applied.command);
+        return Ok(Some(commands.collect()));
     }
     while search.undo() {}
     Ok(None)
@@ -97,14 +92,9 @@ impl Search<'_> {
 
     /// The condition under which the port still opens or closes.
     fn remaining(&mut self, goal: &Goal<'_>, walks: &Walks) -> Cond {
-        goal.case.change(
-            self.logic,
-            Verdicts {
-                present: goal.wanted,
-                ..walks.verdicts
-            },
-            self.opens,
-        )
+        let (present, future) = (goal.wanted, walks.verdicts.future);
+        let verdicts = Verdicts { present, future };
+        goal.case.change(self.logic, verdicts, self.opens)
     }
 
     /// Whether the new rules change a verdict that was right.
@@ -240,12 +230,8 @@ impl Search<'_> {
                 "ip6" => "ip6tables",
                 legacy => legacy,
             };
-            let number = previous[..index]
-                .iter()
-                .filter(|rule| !rule.is_assumed)
-                .count()
-                + 1;
-            let number = before.map(|_| number.to_string());
+            let existing = previous[..index].iter().filter(|rule| !rule.is_assumed);
+            let number = before.map(|_| (existing.count() + 1).to_string());
             let words = [program, "-t", &base.name.table, "-I", chain].into_iter();
             // The only names in the options are those of interfaces, which have no spaces.
             words
@@ -269,15 +255,11 @@ impl Search<'_> {
 
     /// Removes the last rule. Returns false if there is none.
     fn undo(&mut self) -> bool {
-        let Some(Applied {
-            place, previous, ..
-        }) = self.applied.pop()
-        else {
+        let Some(last) = self.applied.pop() else {
             return false;
         };
-        self.firewall.tables[place.base.table]
-            .chains
-            .insert(place.chain, previous);
+        let table = &mut self.firewall.tables[last.place.base.table];
+        table.chains.insert(last.place.chain, last.previous);
         true
     }
 }

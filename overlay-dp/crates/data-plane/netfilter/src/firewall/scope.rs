@@ -46,15 +46,12 @@ impl Scope {
             let wanted = logic.and(wanted, matches);
             let needed = exceptions(logic, case, wanted, drops).filter(|ranges| !ranges.is_empty());
             // Earlier rules may already deal with the other clients, so the first try has no exceptions.
-            all.extend(
-                [Vec::new()]
-                    .into_iter()
-                    .chain(needed)
-                    .map(|exceptions| Scope {
-                        destinations: destinations.clone(),
-                        exceptions,
-                    }),
-            );
+            for exceptions in [Vec::new()].into_iter().chain(needed) {
+                all.push(Scope {
+                    destinations: destinations.clone(),
+                    exceptions,
+                });
+            }
         }
         all
     }
@@ -117,11 +114,8 @@ fn exceptions(logic: &mut Logic, case: &Case, wanted: Cond, drops: bool) -> Opti
         .filter_map(|choice| logic.ranges(choice, width(family), MAX_EXCEPTIONS))
         .min_by_key(Vec::len)?;
     let texts = ranges.iter().map(|range| {
-        format!(
-            "{}-{}",
-            ip(family, *range.start()),
-            ip(family, *range.end())
-        )
+        let (first, last) = (ip(family, *range.start()), ip(family, *range.end()));
+        format!("{first}-{last}")
     });
     Some(texts.collect())
 }

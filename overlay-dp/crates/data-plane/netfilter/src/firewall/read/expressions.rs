@@ -89,10 +89,8 @@ impl Translator {
             // SREG, DREG, OP, LEN, SIZE
             "byteorder" => {
                 let size = all.number(5).filter(|size| *size > 0)? as usize;
-                self.store(
-                    all.number(2)?,
-                    Operand::Swap(self.load(all.number(1)?).into(), size),
-                );
+                let swapped = Operand::Swap(self.load(all.number(1)?).into(), size);
+                self.store(all.number(2)?, swapped);
             }
             // DREG, RESULT, FLAGS
             "fib" => self.store(all.number(1)?, route(all.number(2)?, all.number(3)?)),

@@ -51,10 +51,8 @@ impl Translator {
         let key = all.number(2)?;
         let Some(register) = all.number(1) else {
             if key == NFT_CT_MARK {
-                self.push(Statement::Set(
-                    Field::ConnectionMark,
-                    self.load(all.number(4)?),
-                ));
+                let mark = self.load(all.number(4)?);
+                self.push(Statement::Set(Field::ConnectionMark, mark));
             }
             return (key != NFT_CT_ZONE).then_some(());
         };
@@ -125,10 +123,8 @@ impl Translator {
                     Field::Address
                 };
                 for side in [Side::Source, Side::Destination] {
-                    self.push(Statement::Set(
-                        field(side),
-                        Operand::Unknown(REGISTER_LEN, Operand::everything()),
-                    ));
+                    let unknown = Operand::Unknown(REGISTER_LEN, Operand::everything());
+                    self.push(Statement::Set(field(side), unknown));
                 }
                 self.push(Statement::Maybe(Verdict::Drop, Operand::everything()));
             }

@@ -66,10 +66,8 @@ impl Ipset {
             for entry in message.list(ATTR_ADT) {
                 let parts = parts_of(entry, dimensions, netmask)
                     .ok_or_else(|| invalid(format!("ipset {name} has an incomplete entry")))?;
-                entries.push((
-                    parts,
-                    entry.number(ATTR_CADT_FLAGS).unwrap_or(0) & FLAG_NOMATCH == 0,
-                ));
+                let is_member = entry.number(ATTR_CADT_FLAGS).unwrap_or(0) & FLAG_NOMATCH == 0;
+                entries.push((parts, is_member));
             }
             Ok(())
         })?;
@@ -156,10 +154,8 @@ fn parts_of(
         let (bytes, prefix) = match dimension {
             Dimension::Address => {
                 let (address, prefix) = addresses.next()?;
-                (
-                    entry.list(address).next()?.0.to_vec(),
-                    entry.byte(prefix).or(netmask),
-                )
+                let bytes = entry.list(address).next()?.0.to_vec();
+                (bytes, entry.byte(prefix).or(netmask))
             }
             Dimension::Port => (entry.get(ATTR_PORT)?.0.to_vec(), None),
             Dimension::ProtocolAndPort => (

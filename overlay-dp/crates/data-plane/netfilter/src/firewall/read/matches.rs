@@ -142,11 +142,8 @@ fn ports(side: Side, list: &str) -> Option<Test> {
     let parse = |text: &str| Some(text.parse::<u16>().ok()?.to_be_bytes().into());
     any_of(list, |range| {
         let (first, last) = range.split_once(':').unwrap_or((range, range));
-        Some(Test::Within(
-            Field::Port(side).into(),
-            parse(first)?,
-            parse(last)?,
-        ))
+        let port = Field::Port(side).into();
+        Some(Test::Within(port, parse(first)?, parse(last)?))
     })
 }
 
@@ -179,10 +176,8 @@ fn tcp_flags(list: &str) -> Option<u8> {
 
 fn mark(field: Field, option: &RuleOption<'_>) -> Option<Test> {
     let (mark, mask) = option.mark()?;
-    Some(Test::equals(
-        Operand::masked(field, mask.to_ne_bytes()),
-        mark.to_ne_bytes(),
-    ))
+    let examined = Operand::masked(field, mask.to_ne_bytes());
+    Some(Test::equals(examined, mark.to_ne_bytes()))
 }
 
 fn has_state(name: &str) -> Option<Test> {

@@ -97,10 +97,8 @@ impl Firewall {
             for bases in bases.chunk_by(|one, other| one.name.table == other.name.table) {
                 let name = &bases[0].name.table;
                 if !name.starts_with(OWNER_PREFIX) && nftables.is_active(family, name)? {
-                    let run = bases
-                        .iter()
-                        .any(|base| base.name.is_of_iptables())
-                        .then_some(run);
+                    let is_of_iptables = bases.iter().any(|base| base.name.is_of_iptables());
+                    let run = is_of_iptables.then_some(run);
                     firewall.add(Table::in_kernel(family, name, run)?, bases.to_vec());
                 }
             }
@@ -160,20 +158,16 @@ impl Firewall {
             table: table.to_owned(),
             chain: chain.map_or("", |(_, name)| name).to_owned(),
         };
-        let index = self
-            .bases
-            .iter()
-            .position(|base| base.name == name)
-            .unwrap_or_else(|| {
-                let base = Base {
-                    family: Some(family),
-                    priority: priority_of(table),
-                    ..Base::new(name, hook)
-                };
-                self.add(Table::listed(Listing::default()), vec![base]);
-                self.bases.len() - 1
-            });
-        Rc::clone(&self.bases[index])
+        if let Some(base) = self.bases.iter().find(|base| base.name == name) {
+            return Rc::clone(base);
+        }
+        let base = Base {
+            family: Some(family),
+            priority: priority_of(table),
+            ..Base::new(name, hook)
+        };
+        self.add(Table::listed(Listing::default()), vec![base]);
+        Rc::clone(&self.bases[self.bases.len() - 1])
     }
 
     pub(super) fn ipset(&mut self, name: &str) -> io::Result<&Ipset> {
@@ -187,11 +181,9 @@ impl Firewall {
     fn add(&mut self, contents: Table, bases: Vec<Base>) {
         let table = self.tables.len();
         self.tables.push(contents);
-        self.bases.extend(
-            bases
-                .into_iter()
-                .map(|base| Rc::new(Base { table, ..base })),
-        );
+        for base in bases {
+            self.bases.push(Rc::new(Base { table, ..base }));
+        }
     }
 }
 
@@ -223,14 +215,11 @@ pub fn is_legacy_loaded(family: Family, table: &str) -> bool {
 /// The base chains of a family of nftables, table by table.
 pub fn base_chains(socket: &mut Socket, family: NetfilterProtoFamily) -> io::Result<Vec<Base>> {
     let (mut all, attributes) = (Vec::new(), Vec::new());
-    socket.dump(
-        family,
-        NfTablesMessage::GetChain(ChainMessage { attributes }),
-        |reply| {
-            all.extend(base_chain(family, Attributes::of(reply)));
-            Ok(())
-        },
-    )?;
+    let request = NfTablesMessage::GetChain(ChainMessage { attributes });
+    socket.dump(family, request, |reply| {
+        all.extend(base_chain(family, Attributes::of(reply)));
+        Ok(())
+    })?;
     Ok(all)
 }
 

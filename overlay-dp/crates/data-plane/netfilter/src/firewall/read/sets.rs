@@ -109,10 +109,8 @@ impl SetBuilder {
             self.set.is_opaque |= expressions.any(|expression| {
                 !matches!(expression.text(1).as_deref(), Some("counter" | "last"))
             });
-            let data = match (
-                element.data(NFTA_SET_ELEM_DATA),
-                element.get(NFTA_SET_ELEM_DATA),
-            ) {
+            let value = element.data(NFTA_SET_ELEM_DATA);
+            let data = match (value, element.get(NFTA_SET_ELEM_DATA)) {
                 (Some(value), _) => Data::Value(value),
                 (None, Some(data)) => Data::Verdict(
                     verdict(data).ok_or_else(|| invalid("a map has an unknown verdict"))?,

@@ -70,10 +70,9 @@ impl Table {
         }
         let mut rules = self.read_chain(chain)?;
         let texts = self.texts(chain, rules.len()).unwrap_or_default();
-        rules
-            .iter_mut()
-            .zip(texts)
-            .for_each(|(rule, text)| add_text(rule, text));
+        for (rule, text) in rules.iter_mut().zip(texts) {
+            add_text(rule, text);
+        }
         let rules = Rules::from_iter(rules.into_iter().map(Rc::new));
         self.chains.insert(chain.to_owned(), Rc::clone(&rules));
         Ok(rules)
@@ -106,16 +105,11 @@ impl Table {
 
     fn read_chain(&mut self, chain: &str) -> io::Result<Vec<Rule>> {
         let Some((family, socket)) = &mut self.kernel else {
-            return Ok(self
-                .listing
-                .as_ref()
-                .ok_or(io::ErrorKind::NotFound)?
-                .rules(chain));
+            let listing = self.listing.as_ref().ok_or(io::ErrorKind::NotFound)?;
+            return Ok(listing.rules(chain));
         };
-        let (request, mut rules) = (
-            NfTablesMessage::GetRule(rules_of(&self.name, chain)),
-            Vec::new(),
-        );
+        let request = NfTablesMessage::GetRule(rules_of(&self.name, chain));
+        let mut rules = Vec::new();
         socket.dump(*family, request, |reply| {
             append(&mut rules, chain, Attributes::of(reply));
             Ok(())

@@ -57,19 +57,14 @@ fn unknown_marks() -> Vec<Statement> {
 
 fn set_mark(field: Field, options: &[RuleOption<'_>]) -> Option<Vec<Statement>> {
     let replace = |field, mask: u32, value| {
-        Statement::Set(
-            field,
-            Operand::masked(field, (!mask).to_ne_bytes()).xor(value),
-        )
+        let kept = Operand::masked(field, (!mask).to_ne_bytes());
+        Statement::Set(field, kept.xor(value))
     };
     match options {
         [option] if option.name == "--set-xmark" => {
             let (mark, mask) = option.mark()?;
-            Some(vec![replace(
-                field,
-                mask,
-                Operand::Constant(mark.to_ne_bytes().into()),
-            )])
+            let mark = Operand::Constant(mark.to_ne_bytes().into());
+            Some(vec![replace(field, mask, mark)])
         }
         [mode, nfmask, ctmask] if (nfmask.name, ctmask.name) == ("--nfmask", "--ctmask") => {
             let packet = (Field::Mark, nfmask.mark()?.0);

@@ -27,12 +27,10 @@ impl Translator {
     /// The contents of a register and of those after it.
     pub fn load(&self, register: u32) -> Operand {
         let parts = self.registers.range(offset(register)..).rev();
-        let joined =
-            parts
-                .map(|(at, part)| (*at, part.clone()))
-                .reduce(|(end, rest), (at, part)| {
-                    (at, Operand::Concat(part.into(), end - at, rest.into()))
-                });
+        let parts = parts.map(|(at, part)| (*at, part.clone()));
+        let joined = parts.reduce(|(end, rest), (at, part)| {
+            (at, Operand::Concat(part.into(), end - at, rest.into()))
+        });
         match joined {
             Some((at, operand)) if at == offset(register) => operand,
             _ => Operand::Unknown(MAX_LEN, Operand::everything()),

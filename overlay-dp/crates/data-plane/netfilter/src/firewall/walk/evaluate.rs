@@ -126,10 +126,8 @@ impl Evaluator<'_, '_> {
     /// known returns [`Data::Member`].
     pub fn look_up(&mut self, lookup: &Lookup) -> io::Result<Vec<(Data, Cond)>> {
         let Some((set, entry)) = self.resolve(lookup)? else {
-            return Ok(vec![(
-                Data::Member,
-                self.unknown_test(&Operand::everything())?,
-            )]);
+            let is_member = self.unknown_test(&Operand::everything())?;
+            return Ok(vec![(Data::Member, is_member)]);
         };
         if set.is_opaque || self.walk.updated.contains(&entry) {
             return Ok(vec![(Data::Member, self.unknown(entry.1, 1)[0])]);
@@ -228,15 +226,10 @@ impl Evaluator<'_, '_> {
         self.unknowns += 1;
         let rule = (&self.rule.name.chain, self.rule.name.number);
         let occasion = (self.walk.packet.stage, self.visit, self.unknowns);
-        let bits = self.walk.logic.unknown(
-            format!("{} {rule:?} {occasion:?}", self.base.name),
-            inputs,
-            len,
-        );
-        self.walk
-            .outcome
-            .unknowns
-            .push((bits.clone(), Rc::clone(self.base), Rc::clone(self.rule)));
+        let name = format!("{} {rule:?} {occasion:?}", self.base.name);
+        let bits = self.walk.logic.unknown(name, inputs, len);
+        let record = (bits.clone(), Rc::clone(self.base), Rc::clone(self.rule));
+        self.walk.outcome.unknowns.push(record);
         bits
     }
 }

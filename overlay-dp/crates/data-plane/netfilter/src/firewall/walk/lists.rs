@@ -27,22 +27,14 @@ pub fn rules_of(
         let is_listed = walk.is_listed(&format!("list {table} {:?}", first.name), &source);
         let options = treatment(first).unwrap_or_default();
         let statements = listing::translate(chain, 0, options, |_| false).statements;
-        (
-            Rc::new(Rule {
-                statements,
-                ..first.clone()
-            }),
-            is_listed,
-        )
+        let mut rule = first.clone();
+        rule.statements = statements;
+        (Rc::new(rule), is_listed)
     };
     let (mut all, mut rest) = (Vec::new(), &rules[..]);
     if is_anybody && chain.starts_with(JAIL_PREFIX) {
-        all.push(list_of(&listing::translate(
-            chain,
-            0,
-            "-s BANNED -j DROP",
-            |_| false,
-        )));
+        let ban = listing::translate(chain, 0, "-s BANNED -j DROP", |_| false);
+        all.push(list_of(&ban));
         rest = &rest[rest.iter().take_while(|rule| is_ban(rule)).count()..];
     }
     let is_alike = |one: &Rc<Rule>, other: &Rc<Rule>| {
@@ -60,21 +52,12 @@ pub fn rules_of(
 
 /// The other options of a rule that begins with a source address, and ends the packet's walk in its chain.
 fn treatment(rule: &Rule) -> Option<&str> {
-    let [
-        ..,
-        Statement::Verdict(Verdict::Accept | Verdict::Drop | Verdict::Return),
-    ] = rule.statements[..]
-    else {
+    let Some(Statement::Verdict(verdict)) = rule.statements.last() else {
         return None;
     };
-    Some(
-        rule.name
-            .text
-            .as_ref()?
-            .strip_prefix("-s ")?
-            .split_once(' ')?
-            .1,
-    )
+    let text = rule.name.text.as_ref()?;
+    let (_source, options) = text.strip_prefix("-s ")?.split_once(' ')?;
+    matches!(verdict, Verdict::Accept | Verdict::Drop | Verdict::Return).then_some(options)
 }
 
 fn is_ban(rule: &Rule) -> bool {

@@ -122,13 +122,11 @@ impl Walk<'_> {
     /// A hook's NAT chains or its other chains, without those that do nothing.
     fn chains(&mut self, hook: Hook, is_nat: bool) -> io::Result<Vec<Rc<Base>>> {
         let (Firewall { bases, tables, .. }, mut chains) = (&mut *self.firewall, Vec::new());
-        for base in bases
-            .iter()
-            .filter(|base| base.hook == hook && base.is_nat == is_nat)
-        {
-            if base
-                .family
-                .is_none_or(|family| family == self.connection.family())
+        let family = self.connection.family();
+        for base in bases.iter() {
+            if base.hook == hook
+                && base.is_nat == is_nat
+                && base.family.is_none_or(|only| only == family)
                 && (base.drops_by_policy || !tables[base.table].is_empty(&base.name.chain)?)
             {
                 chains.push(Rc::clone(base));
@@ -199,14 +197,11 @@ impl Walk<'_> {
                 }
                 if let Some(devices) = &base.devices {
                     let input = self.packet.get(self.logic, Field::InputName);
-                    when =
-                        devices
-                            .iter()
-                            .map(|name| Value::name(name).0)
-                            .fold(NEVER, |any, name| {
-                                let is_input = self.logic.within(&input, &name, &name);
-                                self.logic.select(is_input, when, any)
-                            });
+                    let names = devices.iter().map(|name| Value::name(name).0);
+                    when = names.fold(NEVER, |any, name| {
+                        let is_input = self.logic.within(&input, &name, &name);
+                        self.logic.select(is_input, when, any)
+                    });
                 }
                 chain::follow(self, base, when, false)?;
             }
@@ -243,11 +238,8 @@ impl Walk<'_> {
             // The chains are not evaluated, and may set any mark.
             None => {
                 for field in [Field::Mark, Field::ConnectionMark] {
-                    let mark = self.logic.unknown(
-                        format!("{field:?} after NAT in {hook:?}"),
-                        Bits::new(),
-                        32,
-                    );
+                    let name = format!("{field:?} after NAT in {hook:?}");
+                    let mark = self.logic.unknown(name, Bits::new(), 32);
                     self.packet.set(self.logic, when, field, mark);
                 }
             }

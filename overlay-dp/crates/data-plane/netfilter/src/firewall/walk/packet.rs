@@ -78,17 +78,13 @@ impl Packet {
             ],
             Nat::None | Nat::Masquerade | Nat::ByRules | Nat::Proxied => server_alias.clone(),
         };
-        let ether_type = if family == Family::Ipv4 {
-            libc::ETH_P_IP
-        } else {
-            libc::ETH_P_IPV6
+        let ether_type = match family {
+            Family::Ipv4 => libc::ETH_P_IP as u16,
+            Family::Ipv6 => libc::ETH_P_IPV6 as u16,
         };
         let fields = BTreeMap::from([
             (Field::Family, constant(&[family as u8])),
-            (
-                Field::EtherType,
-                constant(&(ether_type as u16).to_be_bytes()),
-            ),
+            (Field::EtherType, constant(&ether_type.to_be_bytes())),
             (Field::Protocol, constant(&[connection.protocol])),
             (Field::Status, number(0)),
             (Field::ConnectionMark, number(0)),
@@ -136,20 +132,14 @@ impl Packet {
             (Field::TcpFlags, constant(&[flags])),
             (Field::Direction, constant(&[stage.is_reply().into()])),
         ]);
-        self.add_status(
-            logic,
-            (stage > Stage::First).into(),
-            status::SEEN_REPLY | status::CONFIRMED,
-        );
+        if stage > Stage::First {
+            self.add_status(logic, ALWAYS, status::SEEN_REPLY | status::CONFIRMED);
+        }
         if stage >= Stage::Later {
             let [is_pushed, is_assured] =
                 ["pushed", "assured"].map(|name| logic.flag(format!("{name} {stage:?}")));
-            self.set(
-                logic,
-                is_pushed,
-                Field::TcpFlags,
-                constant(&[flags | TCP_PSH]),
-            );
+            let pushed = constant(&[flags | TCP_PSH]);
+            self.set(logic, is_pushed, Field::TcpFlags, pushed);
             self.add_status(logic, is_assured, status::ASSURED);
         }
     }
@@ -268,11 +258,8 @@ impl Packet {
             return value;
         }
         // The packet has no entry, or one that another packet of the connection has created.
-        let unknown = logic.unknown(
-            format!("untracked {field:?} {:?}", self.stage),
-            value.clone(),
-            value.len(),
-        );
+        let name = format!("untracked {field:?} {:?}", self.stage);
+        let unknown = logic.unknown(name, value.clone(), value.len());
         logic.select_bits(self.is_untracked, &unknown, &value)
     }
 
