@@ -86,35 +86,14 @@ impl ApiServer {
         wanted: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Value)> {
-        let called = timeout(PATIENCE, self.call_once(method, path, wanted, body)).await;
+        let exchange = async {
+            let response = self.open(method, path, wanted, body).await?;
+            read_response(response).await
+        };
+        let called = timeout(PATIENCE, exchange).await;
         let called = called.unwrap_or_else(|_| bail!("no answer in {} s", PATIENCE.as_secs()));
-        called.with_context(|| {
-            format!(
-                "can't ask Kubernetes' API server at {}:{}",
-                self.host, self.port
-            )
-        })
-    }
-
-    async fn call_once(
-        &self,
-        method: Method,
-        path: &str,
-        wanted: &str,
-        body: Option<&Value>,
-    ) -> Result<(StatusCode, Value)> {
-        let response = self.open(method, path, wanted, body).await?;
-        let status = response.status();
-        let bytes = http::read(response, ANSWER_LIMIT, "its").await?;
-        let answer = parse_body(status, &bytes)?;
-        match status {
-            StatusCode::NOT_FOUND | StatusCode::CONFLICT => Ok((status, answer)),
-            status if status.is_success() => Ok((status, answer)),
-            status => bail!(
-                "it answers {status}: {}",
-                answer["message"].as_str().unwrap_or("no reason")
-            ),
-        }
+        let ApiServer { host, port, .. } = self;
+        called.with_context(|| format!("can't ask Kubernetes' API server at {host}:{port}"))
     }
 
     /// Sends a request, and returns once the response begins.
@@ -170,6 +149,18 @@ impl ApiServer {
             )
         })
     }
+}
+
+/// Reads a response to its end. Fails for the statuses that [`ApiServer::call`] treats as errors.
+async fn read_response(response: Response<Incoming>) -> Result<(StatusCode, Value)> {
+    let status = response.status();
+    let bytes = http::read(response, ANSWER_LIMIT, "its").await?;
+    let answer = parse_body(status, &bytes)?;
+    if status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT) {
+        return Ok((status, answer));
+    }
+    let reason = answer["message"].as_str().unwrap_or("no reason");
+    bail!("it answers {status}: {reason}")
 }
 
 /// Parses a response's body. A proxy's error page need not be JSON, but a success that isn't must not

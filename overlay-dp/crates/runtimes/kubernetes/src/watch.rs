@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::RETRY_AFTER;
@@ -121,9 +121,7 @@ impl<T> Item<T> {
         match self {
             Item::Known(object) => Some(object),
             Item::Unknown(Marked { metadata }) => {
-                let Mark {
-                    namespace, name, ..
-                } = metadata;
+                let (namespace, name) = (metadata.namespace, metadata.name);
                 tracing::warn!(kind = %kind.name, %namespace, %name, "can't understand an object");
                 None
             }
@@ -239,8 +237,7 @@ async fn list<T: DeserializeOwned>(
     loop {
         let path = format!("{path}?limit={PAGE}{only}{next}");
         let page = async {
-            let response = server.open(Method::GET, &path, OBJECT, None).await?;
-            let bytes = http::read(check(response).await?, LIMIT, "its").await?;
+            let bytes = http::read(get(server, &path).await?, LIMIT, "its").await?;
             Ok::<_, End>(Page::parse(&bytes, kind)?)
         };
         let page = timeout(PAGE_TIMEOUT, page).await;
@@ -253,8 +250,9 @@ async fn list<T: DeserializeOwned>(
     }
 }
 
-/// Returns a response if it is a success.
-async fn check(response: Response<Incoming>) -> Result<Response<Incoming>, End> {
+/// Sends a request, and returns its response if that is a success.
+async fn get(server: &ApiServer, path: &str) -> Result<Response<Incoming>, End> {
+    let response = server.open(Method::GET, path, OBJECT, None).await?;
     match (response.status(), retry_after(response.headers())) {
         (status, _) if status.is_success() => Ok(response),
         (StatusCode::GONE, _) => Err(End::Expired),
@@ -291,8 +289,7 @@ where
         "{}?watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH}&resourceVersion={version}{}",
         kind.path, kind.only
     );
-    let response = async { check(server.open(Method::GET, &path, OBJECT, None).await?).await };
-    let response = timeout(START_TIMEOUT, response).await;
+    let response = timeout(START_TIMEOUT, get(server, &path)).await;
     let response = response.map_err(|_| anyhow!("no answer in time"))??;
     tell(WatchEvent::Following);
     read_events(response.into_body(), IDLE_TIMEOUT, kind, version, tell).await
@@ -309,34 +306,25 @@ async fn read_events<S, U>(
 where
     Object<S, U>: DeserializeOwned,
 {
-    let silent = |_| {
-        End::Broken(anyhow!(
-            "the watch has been silent for {} s",
-            idle.as_secs()
-        ))
-    };
+    let seconds = idle.as_secs();
+    let silent = |_| End::Broken(anyhow!("the watch has been silent for {seconds} s"));
     let mut line = Vec::new();
     while let Some(frame) = timeout(idle, body.frame()).await.map_err(silent)? {
-        let Ok(data) = frame
-            .map_err(|error| End::Broken(error.into()))?
-            .into_data()
-        else {
+        let frame = frame.map_err(|error| End::Broken(error.into()))?;
+        let Ok(data) = frame.into_data() else {
             continue;
         };
         for part in data.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(part);
-            ensure_short(&line)?;
+            if line.len() > LIMIT {
+                return Err(anyhow!("a change is longer than {LIMIT} bytes").into());
+            }
             if part.ends_with(b"\n") {
                 take(&line, kind, version, tell)?;
                 line.clear();
             }
         }
     }
-    Ok(())
-}
-
-fn ensure_short(line: &[u8]) -> Result<()> {
-    ensure!(line.len() <= LIMIT, "a change is longer than {LIMIT} bytes");
     Ok(())
 }
 
@@ -370,11 +358,10 @@ where
             // Skip the object, but take over its version: otherwise the next watch would start with
             // it.
             let passed: Passed = serde_json::from_slice(line).context("what it tells")?;
-            let Mark {
-                namespace, name, ..
-            } = &passed.object.metadata;
+            let mark = passed.object.metadata;
+            let (namespace, name) = (&mark.namespace, &mark.name);
             tracing::warn!(kind = %kind.name, %namespace, %name, "can't understand an object: {error}");
-            passed.object.metadata
+            mark
         }
     };
     *version = mark.resource_version;
