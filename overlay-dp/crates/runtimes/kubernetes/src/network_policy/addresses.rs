@@ -38,11 +38,8 @@ pub fn of_pods(
         }
         let by_name =
             || pod_of(name).filter(|pod| pods.contains_key(pod) && !successors.contains(pod));
-        match renamed
-            .get(name.as_str())
-            .map(|pod| (*pod).clone())
-            .or_else(by_name)
-        {
+        let by_unique_name = renamed.get(name.as_str()).map(|pod| (*pod).clone());
+        match by_unique_name.or_else(by_name) {
             Some(pod) => {
                 taken.extend(ips);
                 all.entry(pod).or_default().extend(ips);

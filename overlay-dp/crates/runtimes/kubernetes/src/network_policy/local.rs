@@ -12,6 +12,7 @@ use super::worker::PolicyWorker;
 use super::{Container, addresses, pod_networks};
 
 /// A container of this host.
+#[derive(Default)]
 pub struct Local {
     pub container: Container,
     /// `None` until it is known which pod this is, or if it isn't one.

@@ -35,15 +35,9 @@ const PODS: Resource = Resource {
 pub fn follow_all(server: ApiServer, asks: &Sender<WorkerMessage>) -> watch::Sender<bool> {
     let (needed, when) = watch::channel(false);
     let always = watch::channel(true).1;
-    begin(&server, POLICIES, asks, WorkerMessage::Policies, always);
-    begin(
-        &server,
-        NAMESPACES,
-        asks,
-        WorkerMessage::Namespaces,
-        when.clone(),
-    );
-    begin(&server, PODS, asks, WorkerMessage::Pods, when);
+    begin(&server, POLICIES, asks, WorkerMessage::Policies, &always);
+    begin(&server, NAMESPACES, asks, WorkerMessage::Namespaces, &when);
+    begin(&server, PODS, asks, WorkerMessage::Pods, &when);
     needed
 }
 
@@ -52,11 +46,11 @@ fn begin<S, U>(
     kind: Resource,
     asks: &Sender<WorkerMessage>,
     ask: fn(WatchEvent<Object<S, U>>) -> WorkerMessage,
-    mut when: watch::Receiver<bool>,
+    when: &watch::Receiver<bool>,
 ) where
     Object<S, U>: DeserializeOwned + Send + 'static,
 {
-    let (server, asks) = (server.clone(), asks.clone());
+    let (server, asks, mut when) = (server.clone(), asks.clone(), when.clone());
     tokio::spawn(async move {
         if when.wait_for(|needed| *needed).await.is_ok() {
             follow(server, kind, move |news| drop(asks.send(ask(news)))).await;

@@ -59,15 +59,11 @@ impl PolicyWorker {
         rules: watch::Sender<PodRules>,
     ) -> PolicyWorker {
         let found = |(ifindex, container)| {
-            let (pod, uid) = (None, None);
-            (
-                ifindex,
-                Local {
-                    container,
-                    pod,
-                    uid,
-                },
-            )
+            let local = Local {
+                container,
+                ..Local::default()
+            };
+            (ifindex, local)
         };
         let containers = rules.borrow().containers.clone();
         PolicyWorker {
