@@ -48,7 +48,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use rustix::net::sockopt::{xdp_mmap_offsets, xdp_statistics};
+use rustix::net::sockopt::{
+    set_xdp_rx_ring_size, set_xdp_tx_ring_size, set_xdp_umem_completion_ring_size,
+    set_xdp_umem_fill_ring_size, xdp_mmap_offsets, xdp_statistics,
+};
 
 use ring::{Consumer, Producer, Ring};
 use sys::Mapping;
@@ -96,18 +99,11 @@ impl Xsk {
         let tx_frames = Frames::new(tx_half, config.umem_len() as u64 / 2, config.frame_size);
 
         let half_ring = config.half_ring();
-        for (option, size, call) in [
-            (libc::XDP_UMEM_FILL_RING, half_ring, "XDP_UMEM_FILL_RING"),
-            (
-                libc::XDP_UMEM_COMPLETION_RING,
-                half_ring,
-                "XDP_UMEM_COMPLETION_RING",
-            ),
-            (libc::XDP_RX_RING, config.rx_ring, "XDP_RX_RING"),
-            (libc::XDP_TX_RING, config.tx_ring, "XDP_TX_RING"),
-        ] {
-            sys::set_ring_size(fd, option, size).map_err(XskError::os(call))?;
-        }
+        set_xdp_umem_fill_ring_size(fd, half_ring).map_err(XskError::os("XDP_UMEM_FILL_RING"))?;
+        set_xdp_umem_completion_ring_size(fd, half_ring)
+            .map_err(XskError::os("XDP_UMEM_COMPLETION_RING"))?;
+        set_xdp_rx_ring_size(fd, config.rx_ring).map_err(XskError::os("XDP_RX_RING"))?;
+        set_xdp_tx_ring_size(fd, config.tx_ring).map_err(XskError::os("XDP_TX_RING"))?;
         // Kernels without this option take fewer frames per call.
         let _ = sys::set_tx_budget(fd, config.tx_ring);
         let at = xdp_mmap_offsets(fd).map_err(XskError::os("XDP_MMAP_OFFSETS"))?;

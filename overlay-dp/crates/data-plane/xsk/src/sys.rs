@@ -42,12 +42,8 @@ impl Mapping {
 
     /// A ring of a socket.
     pub(crate) fn ring(fd: BorrowedFd<'_>, len: usize, offset: off_t) -> io::Result<Self> {
-        Self::new(
-            len,
-            libc::MAP_SHARED | libc::MAP_POPULATE,
-            fd.as_raw_fd(),
-            offset,
-        )
+        let flags = libc::MAP_SHARED | libc::MAP_POPULATE;
+        Self::new(len, flags, fd.as_raw_fd(), offset)
     }
 
     fn new(len: usize, flags: c_int, fd: c_int, offset: off_t) -> io::Result<Self> {
@@ -121,10 +117,6 @@ pub(crate) fn register_umem(
     setsockopt(fd, libc::XDP_UMEM_REG, &umem)
 }
 
-pub(crate) fn set_ring_size(fd: BorrowedFd<'_>, option: c_int, size: u32) -> io::Result<()> {
-    setsockopt(fd, option, &size)
-}
-
 /// Sets how many frames one call may take from the TX ring, from 32 to the size of the ring. Before
 /// Linux 6.17 it is always 32.
 pub(crate) fn set_tx_budget(fd: BorrowedFd<'_>, frames: u32) -> io::Result<()> {
@@ -172,10 +164,8 @@ pub(crate) fn memlock_limit() -> Option<u64> {
 }
 
 fn setsockopt<T>(fd: BorrowedFd<'_>, option: c_int, value: &T) -> io::Result<()> {
-    let (value, len) = (
-        ptr::from_ref(value).cast::<c_void>(),
-        size_of::<T>() as socklen_t,
-    );
+    let value = ptr::from_ref(value).cast::<c_void>();
+    let len = size_of::<T>() as socklen_t;
     // SAFETY: the pointer and length describe `value`, a borrow which outlives the call.
     check(unsafe { libc::setsockopt(fd.as_raw_fd(), libc::SOL_XDP, option, value, len) })
 }
