@@ -21,10 +21,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs a command until it ends or is interrupted. In a container this is process 1, which the kernel only
 /// sends the signals that it handles.
 pub async fn run(instance: &Instance, json: bool, args: SwarmArgs) -> Result<ExitCode> {
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let socket = overlay_swarm::docker_socket(args.docker_socket)?;
     let mut signalled = async || {
         let received = tokio::select! {

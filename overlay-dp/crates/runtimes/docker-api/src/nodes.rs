@@ -118,10 +118,8 @@ impl Client {
 
 fn parse(node: &Value) -> Node {
     let labels = |labels: &Value| serde_json::from_value(labels.clone()).unwrap_or_default();
-    let (description, advertised) = (
-        &node["Description"],
-        text(&node["ManagerStatus"]["Addr"]).parse::<SocketAddr>(),
-    );
+    let description = &node["Description"];
+    let advertised = text(&node["ManagerStatus"]["Addr"]).parse::<SocketAddr>();
     Node {
         id: text(&node["ID"]).to_owned(),
         name: text(&description["Hostname"]).escape_debug().to_string(),

@@ -39,10 +39,8 @@ pub async fn restart(socket: &Path, instance: &Instance, restart: &Restart) -> R
     let (mut counter, mut homes) = (service.spec().task_template.force_update, Homes::new());
     if !service.is_restarting() {
         let nodes = &Nodes::new(client, instance, None, job_name(client).await?).await?;
-        (counter, homes) = (
-            counter.wrapping_add(1),
-            begin(nodes, service, &all, &restart.consent).await?,
-        );
+        counter = counter.wrapping_add(1);
+        homes = begin(nodes, service, &all, &restart.consent).await?;
     }
     if restart.detaches {
         return Ok(format!("Swarm is replacing the tasks of {name}"));
@@ -81,10 +79,8 @@ async fn begin(
     review_restart(&services[0], all)?;
     nodes.check_release().await?;
     let [service] = &services;
-    let (asks_all, used) = (
-        service.awaits_node_with_data() || service.may_have_local_image(),
-        service.nodes(),
-    );
+    let asks_all = service.awaits_node_with_data() || service.may_have_local_image();
+    let used = service.nodes();
     let asked = all
         .iter()
         .filter(|node| asks_all || used.contains(&*node.id));

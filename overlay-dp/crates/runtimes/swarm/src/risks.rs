@@ -113,10 +113,8 @@ fn of_history(
 /// The paths of the volumes that belong to single tasks and may have files, and where these volumes are.
 fn anonymous_volumes(service: &Workload, survey: &Survey) -> (String, String) {
     let declared = service.data_mounts().filter(|mount| mount.is_per_task());
-    let (mut paths, mut places) = (
-        BTreeSet::from_iter(declared.map(|mount| &mount.target)),
-        Vec::new(),
-    );
+    let mut paths = BTreeSet::from_iter(declared.map(|mount| &mount.target));
+    let mut places = Vec::new();
     for (node, found) in &survey.found {
         let own = found
             .anonymous_volumes

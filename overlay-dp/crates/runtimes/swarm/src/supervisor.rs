@@ -48,10 +48,8 @@ pub async fn supervise(instance: &Instance, agent: impl Future<Output = Result<(
     if !is_agents_container() {
         return agent.await;
     }
-    let (client, record) = (
-        Client::new(SOCKET.into()),
-        Record::load()?.unwrap_or_default(),
-    );
+    let client = Client::new(SOCKET.into());
+    let record = Record::load()?.unwrap_or_default();
     ensure!(
         is_member(instance) || record.may_create || std::env::var_os(TOKEN_VARIABLE).is_some(),
         "this node has lost its state, and waits for Swarm's service '{NAME}' to let it join again"

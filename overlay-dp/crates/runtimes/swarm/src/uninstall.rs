@@ -28,10 +28,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn uninstall(socket: &Path, is_forced: bool) -> Result<String> {
     refuse_inside("uninstall")?;
     let client = connect(socket).await?;
-    let (settings, service) = (
-        Settings::read(&client).await?,
-        service::read(&client).await?,
-    );
+    let settings = Settings::read(&client).await?;
+    let service = service::read(&client).await?;
     // The installed image may be the cause of the trouble, but only this node may have another loaded one.
     let mut own = image::of_this_command(&client).await?;
     if let Some(name) = &own

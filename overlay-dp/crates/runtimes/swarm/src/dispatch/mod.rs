@@ -134,13 +134,11 @@ impl<'a> Dispatcher<'a> {
         nodes: impl IntoIterator<Item = &'n Node>,
         limit: Duration,
     ) -> Result<Vec<(&'n Node, Result<Report>)>> {
-        let (client, request) = (
-            self.client,
-            &Request {
-                step,
-                ..self.request.clone()
-            },
-        );
+        let client = self.client;
+        let request = &Request {
+            step,
+            ..self.request.clone()
+        };
         let nodes = Vec::from_iter(nodes);
         let by = |route| {
             nodes

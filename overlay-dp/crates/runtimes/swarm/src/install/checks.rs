@@ -152,10 +152,8 @@ pub async fn check_ports(dispatcher: &Dispatcher<'_>, reports: &Reports<'_>) -> 
         ports: ports.into(),
         esp_port,
     };
-    let (probed, mut obstacles) = (
-        dispatcher.run(Step::Probe(probe), senders).await?,
-        Vec::new(),
-    );
+    let probed = dispatcher.run(Step::Probe(probe), senders).await?;
+    let mut obstacles = Vec::new();
     for ((node, report), port) in probed
         .iter()
         .flat_map(|listener| ports.map(|port| (listener, port)))

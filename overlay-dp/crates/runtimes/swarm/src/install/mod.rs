@@ -252,10 +252,8 @@ async fn check_risks(
 async fn wait_for_nodes(client: &Client, service: &str, reports: &Reports<'_>) -> Result<()> {
     let mut failed = BTreeMap::new();
     wait(START_TIMEOUT, async || {
-        let (mut nodes, tasks) = (
-            client.nodes().await?,
-            client.tasks(&[("service", service)]).await?,
-        );
+        let mut nodes = client.nodes().await?;
+        let tasks = client.tasks(&[("service", service)]).await?;
         nodes.retain(|node| {
             node.is_ready && reports.iter().any(|(reached, _)| reached.id == node.id)
         });

@@ -11,14 +11,12 @@ use crate::survey::Survey;
 
 /// The plan for the user.
 pub fn plan(plan: &Plan, survey: &Survey) -> String {
-    let (title, all) = (
-        if plan.is_new() {
-            "plan"
-        } else {
-            "resuming the plan"
-        },
-        names(&plan.services),
-    );
+    let title = if plan.is_new() {
+        "plan"
+    } else {
+        "resuming the plan"
+    };
+    let all = names(&plan.services);
     let mut lines = vec![format!(
         "{title} for {}, with the services: {}",
         plan.names(),

@@ -108,10 +108,8 @@ impl<'a> Plan<'a> {
             !(migration.adds_ipv6 && migration.goes_back()),
             "Docker's driver can't serve IPv6 clients: omit --ipv6"
         );
-        let (mut names, mut pauses) = (
-            BTreeSet::from_iter(migration.networks.clone()),
-            migration.pauses,
-        );
+        let mut names = BTreeSet::from_iter(migration.networks.clone());
+        let mut pauses = migration.pauses;
         let (is_for_all, mut homes) = (names.is_empty(), BTreeMap::new());
         for network in networks.iter().filter(|network| network.scope == "swarm") {
             let is_overlay = [DOCKERS_DRIVER, SWARM_DRIVER].contains(&&*network.driver);

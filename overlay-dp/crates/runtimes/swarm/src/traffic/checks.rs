@@ -252,10 +252,8 @@ async fn balances(vip: IpAddr) -> Result<(), Fault> {
 
 /// Returns a connection, and the address from which the server sees it.
 async fn connect(server: SocketAddr) -> Result<(TcpStream, IpAddr), Fault> {
-    let (mut stream, mut line) = (
-        in_time(REPLY_TIMEOUT, TcpStream::connect(server)).await?,
-        String::new(),
-    );
+    let mut stream = in_time(REPLY_TIMEOUT, TcpStream::connect(server)).await?;
+    let mut line = String::new();
     in_time(
         REPLY_TIMEOUT,
         BufReader::new((&mut stream).take(64)).read_line(&mut line),

@@ -28,11 +28,9 @@ const MAX_CONNECTIONS: usize = 64;
 /// Serves all ports.
 pub async fn serve() -> Result<()> {
     let listen = |port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
-    let (open, denied, discarding) = (
-        listen(ECHO_PORT).await?,
-        listen(DENIED_PORT).await?,
-        listen(SINK_PORT).await?,
-    );
+    let open = listen(ECHO_PORT).await?;
+    let denied = listen(DENIED_PORT).await?;
+    let discarding = listen(SINK_PORT).await?;
     let datagrams = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT)).await?;
     let all = async {
         tokio::try_join!(

@@ -56,11 +56,9 @@ impl TunnelProbe {
             socket.set_read_timeout(Some(INTERVAL / 10))?;
             anyhow::Ok(socket)
         };
-        let (udp, raw_udp, esp) = (
-            open(Type::DGRAM, Protocol::UDP)?,
-            open(Type::RAW, Protocol::UDP)?,
-            open(Type::RAW, ESP.into())?,
-        );
+        let udp = open(Type::DGRAM, Protocol::UDP)?;
+        let raw_udp = open(Type::RAW, Protocol::UDP)?;
+        let esp = open(Type::RAW, ESP.into())?;
         let others = self.addresses.iter().filter(|ip| **ip != own);
         let paths =
             Vec::from_iter(others.flat_map(|ip| self.tunnels.iter().map(|tunnel| (*ip, *tunnel))));

@@ -28,10 +28,8 @@ const DETACH_DELAY: Duration = Duration::from_secs(1);
 impl Execution<'_> {
     /// Ends the attachments to the previous networks that no container uses.
     pub(super) async fn release_leaks(&self, hops: &[Hop]) -> Result<()> {
-        let (client, previous) = (
-            self.nodes.client,
-            Vec::from_iter(hops.iter().map(|hop| &hop.from)),
-        );
+        let client = self.nodes.client;
+        let previous = Vec::from_iter(hops.iter().map(|hop| &hop.from));
         if service::attachments(client, &previous).await?.is_empty() {
             return Ok(());
         }

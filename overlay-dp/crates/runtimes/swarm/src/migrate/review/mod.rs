@@ -296,10 +296,8 @@ pub(super) fn describe_unpinned_others(plan: &Plan, all: Vec<SwarmService>) -> O
 
 /// Docker's driver takes an address for each node, and ours doesn't.
 pub(super) fn lack_of_addresses(plan: &Plan, one: &Move) -> Option<String> {
-    let (pool, needed) = (
-        Pool::of(&one.wanted)?,
-        plan.addresses_with_dockers_driver(one),
-    );
+    let pool = Pool::of(&one.wanted)?;
+    let needed = plan.addresses_with_dockers_driver(one);
     let (range, usable) = (pool.range, pool.addresses().take(needed).count());
     (needed > usable).then(|| {
         format!(

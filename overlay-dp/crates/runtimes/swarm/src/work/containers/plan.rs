@@ -63,10 +63,8 @@ pub fn should_start(container: &Container) -> bool {
 
 /// Docker gives up a restart that has failed, and a user's stop clears the error.
 fn is_stopped_by_us(container: &Container, had_our_driver: bool) -> bool {
-    let (state, mut endpoints) = (
-        &container.state,
-        container.network_settings.networks.values(),
-    );
+    let state = &container.state;
+    let mut endpoints = container.network_settings.networks.values();
     let has_failed = !["", "no"].contains(&&*container.host_config.restart_policy.name)
         && is_our_error(&state.error, had_our_driver);
     !state.running
