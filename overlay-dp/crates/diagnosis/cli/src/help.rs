@@ -30,10 +30,8 @@ const START: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
 /// The parser, with that layout.
 pub fn command() -> Command {
     let (cli, mut body) = (Cli::command(), String::new());
-    let (heading, literal): (Style, Style) = (
-        *cli.get_styles().get_header(),
-        *cli.get_styles().get_literal(),
-    );
+    let heading: Style = *cli.get_styles().get_header();
+    let literal: Style = *cli.get_styles().get_literal();
     for (title, names) in GROUPS {
         body += &format!("{heading}{title}:{heading:#}\n");
         for command in names.iter().filter_map(|name| cli.find_subcommand(name)) {

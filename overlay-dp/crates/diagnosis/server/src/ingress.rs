@@ -39,10 +39,8 @@ pub(super) async fn check_switch(
     to: Ingress,
     force: bool,
 ) -> Result<Vec<String>> {
-    let (check, current) = (
-        ports_of(ctx, network, to),
-        ctx.cluster.state(|state| state.ingress(network.vni)),
-    );
+    let check = ports_of(ctx, network, to);
+    let current = ctx.cluster.state(|state| state.ingress(network.vni));
     if check.ports.is_empty() || current == Some(to) {
         return Ok(Vec::new());
     }

@@ -83,17 +83,12 @@ async fn watch_host(
     interval: Duration,
     batches: Sender<Batch>,
 ) -> Result<()> {
-    let (path, name) = (
-        format!("/v1/hosts/{}/monitor", host.id),
-        visible(&host.name, &[]),
-    );
+    let path = format!("/v1/hosts/{}/monitor", host.id);
+    let name = visible(&host.name, &[]);
     let (mut request, mut was_watched) = (MonitorRequest::default(), true);
     loop {
         let response: Result<DroppedFlows> = post(&instance, &path, &request).await;
-        match (
-            std::mem::replace(&mut was_watched, response.is_ok()),
-            &response,
-        ) {
+        match (was_watched, &response) {
             (true, Err(error)) => eprintln!(
                 "warning: {name}: NOT WATCHED: {}",
                 visible(&format!("{error:#}"), &[])
@@ -101,6 +96,7 @@ async fn watch_host(
             (false, Ok(_)) => eprintln!("{name}: watched again"),
             _ => {}
         }
+        was_watched = response.is_ok();
         if let Ok(DroppedFlows { flows, next }) = response {
             request.after = Some(next);
             batches

@@ -53,10 +53,8 @@ impl Edge {
 
 /// Asks all hosts, and evaluates their records with the current policies.
 pub async fn gather(ctx: &Ctx) -> Result<Connections> {
-    let (mut all, mut seen) = (
-        Connections::default(),
-        BTreeMap::<_, BTreeSet<Connection>>::new(),
-    );
+    let mut all = Connections::default();
+    let mut seen = BTreeMap::<_, BTreeSet<Connection>>::new();
     let mut hosts = ask_all::<Vec<(Vni, AuditRecord)>>(ctx, &Question::AuditRecords, TIMEOUT).await;
     hosts.push((ctx.cluster.me().name, ctx.audit_records().await));
     for (host, records) in hosts {
