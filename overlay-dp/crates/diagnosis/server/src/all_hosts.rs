@@ -100,22 +100,17 @@ pub(super) async fn monitor_host(
     Path(host): Path<String>,
     Body(request): Body<MonitorRequest>,
 ) -> Answer<DroppedFlows> {
-    Ok(Json(
-        Diagnosis::Monitor(request)
-            .request(&ctx, &admin::find(&ctx, &host)?)
-            .await?,
-    ))
+    let member = admin::find(&ctx, &host)?;
+    let flows = Diagnosis::Monitor(request).request(&ctx, &member).await?;
+    Ok(Json(flows))
 }
 
 pub(super) async fn report_host(
     State(ctx): State<Ctx>,
     Path(host): Path<String>,
 ) -> Answer<String> {
-    Ok(Json(
-        Diagnosis::Report
-            .request(&ctx, &admin::find(&ctx, &host)?)
-            .await?,
-    ))
+    let member = admin::find(&ctx, &host)?;
+    Ok(Json(Diagnosis::Report.request(&ctx, &member).await?))
 }
 
 impl Diagnosis {
@@ -147,13 +142,8 @@ impl Diagnosis {
             "the host or its agent is down, or UDP port {} is closed",
             member.host.gossip_port
         );
-        let response = peer::request(
-            &ctx.cluster,
-            member.host.id,
-            &Question::Diagnosis(self),
-            limit,
-        )
-        .await;
+        let question = Question::Diagnosis(self);
+        let response = peer::request(&ctx.cluster, member.host.id, &question, limit).await;
         match member.version.as_deref() {
             Some(version) if version != VERSION => {
                 response.with_context(|| format!("release {version}"))

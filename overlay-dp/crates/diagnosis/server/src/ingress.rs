@@ -145,13 +145,8 @@ async fn check_everywhere(ctx: &Ctx, check: &IngressCheck) -> IngressReport {
             _ if member.me => check_here(ctx, check.clone()).await,
             MemberState::Down => Err(anyhow::anyhow!("its agent is down")),
             _ => {
-                peer::request(
-                    &ctx.cluster,
-                    member.host.id,
-                    &Question::Ingress(check.clone()),
-                    CHECK_TIMEOUT,
-                )
-                .await
+                let question = Question::Ingress(check.clone());
+                peer::request(&ctx.cluster, member.host.id, &question, CHECK_TIMEOUT).await
             }
         };
         (member.host.name, report)

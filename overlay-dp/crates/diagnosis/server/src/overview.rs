@@ -125,13 +125,8 @@ async fn rows_of_others(ctx: &Ctx) -> Vec<LatencyRow> {
     let members = ctx.cluster.members().into_iter();
     let others = members.filter(|member| !member.me).take(MAX_ROWS);
     let rows = others.map(|member| async move {
-        let asked = peer::request(
-            &ctx.cluster,
-            member.host.id,
-            &peers::Question::Vteps,
-            ROW_WAIT,
-        )
-        .await;
+        let question = peers::Question::Vteps;
+        let asked = peer::request(&ctx.cluster, member.host.id, &question, ROW_WAIT).await;
         let (vteps, problem) = match asked {
             Ok(vteps) => (vteps, None),
             Err(error) => (Vec::new(), Some(format!("{error:#}"))),

@@ -192,15 +192,13 @@ fn where_to_remove(PolicyOwner { label, of, stack }: &PolicyOwner) -> String {
 }
 
 async fn suggestions(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Suggestions> {
-    Ok(Json(
-        others::suggestions(&ctx, ctx.network(&name).await?, false).await?,
-    ))
+    let network = ctx.network(&name).await?;
+    Ok(Json(others::suggestions(&ctx, network, false).await?))
 }
 
 async fn reset(State(ctx): State<Ctx>, Path(name): Path<String>) -> Answer<Suggestions> {
-    Ok(Json(
-        others::suggestions(&ctx, ctx.network(&name).await?, true).await?,
-    ))
+    let network = ctx.network(&name).await?;
+    Ok(Json(others::suggestions(&ctx, network, true).await?))
 }
 
 async fn defaults(State(ctx): State<Ctx>) -> Answer<Vec<DefaultInfo>> {
