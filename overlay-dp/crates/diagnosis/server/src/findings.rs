@@ -83,12 +83,9 @@ pub(super) fn collect(ctx: &Ctx, depth: Depth) -> BoxFuture<'_, Result<Vec<Findi
             Depth::Verify { repair } => compare(ctx, repair).await?,
         };
         // The agent's own check has just confirmed or repaired its faults.
-        all.extend(
-            ctx.findings()
-                .await?
-                .into_iter()
-                .filter(|finding| !(is_verify && finding.is_fault())),
-        );
+        let mut known = ctx.findings().await?;
+        known.retain(|finding| !(is_verify && finding.is_fault()));
+        all.extend(known);
         all.extend(cluster::known(ctx));
         all.extend(services::refusing(ctx).await?);
         if let Some(docker) = &ctx.docker {
@@ -170,11 +167,10 @@ async fn compare(ctx: &Ctx, repair: bool) -> Result<Vec<Finding>> {
     // If no manager answers, this host's copy of the cluster state has to do.
     let refreshed = ctx.cluster.refresh().await;
     let mut all = ctx.verify(repair).await?;
-    all.extend(
-        refreshed
-            .err()
-            .map(|error| Finding::new(Code::ManagersUnreachable, "managers", error.to_string())),
-    );
+    if let Err(error) = refreshed {
+        let problem = error.to_string();
+        all.push(Finding::new(Code::ManagersUnreachable, "managers", problem));
+    }
     all.extend(cluster::cut_off_managers(ctx).await);
     let (_, problem) = ctx.relay_port().await?;
     all.extend(problem.map(|problem| Finding::new(Code::RelayPort, "NAT traversal", problem)));

@@ -35,30 +35,23 @@ const ROUTES: [&str; 7] = [
 
 /// Describes this host, and its agent if one runs. Keeps the last `limit` bytes of each section.
 pub async fn collect(instance: &Instance, limit: usize) -> String {
+    let interfaces = async {
+        let described = Netlink::new()?.describe_interfaces().await?;
+        anyhow::Ok(described + &read_to_string("/proc/self/net/dev").await?)
+    };
+    let routes = async { anyhow::Ok(Netlink::new()?.describe_routes().await?) };
     let mut sections: Vec<(&str, BoxFuture<Result<String>>)> = vec![
         ("system", system().boxed()),
-        (
-            "interfaces",
-            async {
-                Ok(Netlink::new()?.describe_interfaces().await?
-                    + &read_to_string("/proc/self/net/dev").await?)
-            }
-            .boxed(),
-        ),
-        (
-            "routes",
-            async { Ok(Netlink::new()?.describe_routes().await?) }.boxed(),
-        ),
+        ("interfaces", interfaces.boxed()),
+        ("routes", routes.boxed()),
         ("listeners", async { listeners() }.boxed()),
         ("firewall", firewall().boxed()),
         ("log", log().boxed()),
     ];
     for route in ROUTES {
         let response = get::<Value>(instance, route);
-        sections.push((
-            route,
-            async { Ok(format!("{:#}", response.await?)) }.boxed(),
-        ));
+        let body = async { anyhow::Ok(format!("{:#}", response.await?)) };
+        sections.push((route, body.boxed()));
     }
     let mut rendered = Vec::new();
     for (title, body) in sections {
@@ -94,39 +87,27 @@ async fn system() -> Result<String> {
 }
 
 fn listeners() -> Result<String> {
-    let lines = tcp_diag::listeners()?.into_iter();
-    Ok(lines
-        .map(|listener| {
-            format!(
-                "{} {}\n",
-                if listener.is_tcp { "tcp" } else { "udp" },
-                listener.address
-            )
-        })
-        .collect())
+    let lines = tcp_diag::listeners()?.into_iter().map(|listener| {
+        let protocol = if listener.is_tcp { "tcp" } else { "udp" };
+        format!("{protocol} {}\n", listener.address)
+    });
+    Ok(lines.collect())
 }
 
 /// The listing of `nft` is easier to read, but lacks the rules of iptables-legacy.
 async fn firewall() -> Result<String> {
     let decoded = with_firewall(|firewall| firewall.describe()).await?;
-    Ok(output("nft", "--terse list ruleset")
-        .await
-        .unwrap_or_default()
-        + &decoded)
+    let listing = output("nft", "--terse list ruleset").await;
+    Ok(listing.unwrap_or_default() + &decoded)
 }
 
 async fn log() -> Result<String> {
     if is_agents_container() {
-        return Ok(Client::new("/run/docker.sock".into())
-            .container_log(NAME)
-            .await?
-            .stderr);
+        let client = Client::new("/run/docker.sock".into());
+        return Ok(client.container_log(NAME).await?.stderr);
     }
-    output(
-        "journalctl",
-        "--unit overlay-dp --lines 1000 --no-pager --output short-iso",
-    )
-    .await
+    let arguments = "--unit overlay-dp --lines 1000 --no-pager --output short-iso";
+    output("journalctl", arguments).await
 }
 
 async fn output(program: &'static str, arguments: &str) -> Result<String> {

@@ -27,11 +27,8 @@ pub async fn ask_managers(ctx: &Ctx) -> Vec<Finding> {
         } else {
             Code::HistoryConflict
         };
-        all.push(Finding::new(
-            code,
-            format!("host {}", conflict.host),
-            conflict.problem,
-        ));
+        let subject = format!("host {}", conflict.host);
+        all.push(Finding::new(code, subject, conflict.problem));
     }
     all
 }
@@ -71,12 +68,8 @@ pub async fn cut_off_managers(ctx: &Ctx) -> Vec<Finding> {
              the managers",
             host.control_port
         );
-        Finding::new(
-            Code::ManagerCutOff,
-            format!("manager {}", host.name),
-            problem,
-        )
-        .about(host.id)
+        let subject = format!("manager {}", host.name);
+        Finding::new(Code::ManagerCutOff, subject, problem).about(host.id)
     };
     let begun = Instant::now();
     loop {

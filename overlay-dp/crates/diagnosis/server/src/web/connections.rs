@@ -58,12 +58,9 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
     let mut hosts = ask_all::<Vec<(Vni, AuditRecord)>>(ctx, &Question::AuditRecords, TIMEOUT).await;
     hosts.push((ctx.cluster.me().name, ctx.audit_records().await));
     for (host, records) in hosts {
-        all.incomplete.extend(
-            records
-                .as_ref()
-                .err()
-                .map(|error| format!("{host}: {error:#}")),
-        );
+        if let Err(error) = &records {
+            all.incomplete.insert(format!("{host}: {error:#}"));
+        }
         for (vni, AuditRecord { connections, gaps }) in records.unwrap_or_default() {
             seen.entry(vni).or_default().extend(connections);
             all.incomplete
@@ -80,11 +77,9 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
     };
     let mut rules = Vec::from_iter(labels.iter().map(|label| (label.vni, label.rule.clone())));
     ctx.cluster.state(|state| {
-        rules.extend(
-            state
-                .policies()
-                .map(|policy| (policy.vni, policy.rule.clone())),
-        )
+        for policy in state.policies() {
+            rules.push((policy.vni, policy.rule.clone()));
+        }
     });
     // Enforced policies record nothing, so the picture shows what they allow.
     let enforced = rules
