@@ -12,7 +12,7 @@ use overlay_api::admin::HostInfo;
 use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::get;
 use overlay_api::doctor::{Check, Level};
-use overlay_api::findings::{Finding, check_host};
+use overlay_api::findings::check_host;
 
 use super::attach::AttachArgs;
 use super::verify::{ONE_HOST, request_all};
@@ -52,36 +52,27 @@ pub async fn verify(instance: &Instance) -> Vec<Check> {
 }
 
 fn describe_findings(found: Result<HostFindings>) -> Vec<Check> {
-    let HostFindings {
-        findings, warnings, ..
-    } = match found {
+    let found = match found {
         Ok(found) => found,
         Err(error) => return vec![Check::of("agent", Err(error))],
     };
-    let fine = findings.is_empty().then(|| {
-        Check::new(
-            "agent",
-            Level::Ok,
-            "running, and 'verify' finds no problems",
-        )
-    });
-    let faults = findings
-        .iter()
-        .map(|finding| Check::new("agent", Level::Problem, finding.line()));
-    let warning = |finding: &Finding| {
-        let subject = if finding.host.is_some() {
+    let mut checks = Vec::new();
+    for warning in &found.warnings {
+        let subject = if warning.host.is_some() {
             "hosts"
         } else {
             "agent"
         };
-        Check::new(subject, Level::Warning, finding.line())
-    };
-    warnings
-        .iter()
-        .map(warning)
-        .chain(faults)
-        .chain(fine)
-        .collect()
+        checks.push(Check::new(subject, Level::Warning, warning.line()));
+    }
+    for fault in &found.findings {
+        checks.push(Check::new("agent", Level::Problem, fault.line()));
+    }
+    if found.findings.is_empty() {
+        let text = "running, and 'verify' finds no problems";
+        checks.push(Check::new("agent", Level::Ok, text));
+    }
+    checks
 }
 
 /// Names this host in its checks, and adds those of all agents. Returns the hosts.
@@ -138,14 +129,11 @@ pub async fn finish(
         check.text = overlay_cluster::redact(&check.text);
     }
     let text = render(&checks) + if args.all_hosts { "" } else { ONE_HOST };
-    if args
-        .report
-        .as_ref()
-        .is_none_or(|path| path != report::STDOUT)
-    {
+    let file = args.report.as_ref();
+    if file.is_none_or(|path| path != report::STDOUT) {
         print(json, &checks, || text.clone())?;
     }
-    if let Some(path) = &args.report {
+    if let Some(path) = file {
         report::write(path, &text, &parts)?;
     }
     let problems = checks.iter().filter(|check| check.level == Level::Problem);

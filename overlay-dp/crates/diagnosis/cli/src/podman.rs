@@ -50,11 +50,6 @@ fn findings(listing: &[u8]) -> Option<Vec<Finding>> {
         let subject = format!("container {}", names.first()?);
         Some(Finding::new(Code::OptionIneffective, subject, problem))
     };
-    Some(
-        serde_json::from_slice::<Vec<Listed>>(listing)
-            .ok()?
-            .into_iter()
-            .filter_map(finding)
-            .collect(),
-    )
+    let containers: Vec<Listed> = serde_json::from_slice(listing).ok()?;
+    Some(containers.into_iter().filter_map(finding).collect())
 }

@@ -27,12 +27,8 @@ pub async fn this_host(instance: &Instance, json: bool, repair: bool) -> Result<
 pub async fn all_hosts(instance: &Instance, json: bool, repair: bool) -> Result<()> {
     let hosts = request_all(instance, repair).await?;
     print(json, &hosts, || hosts.iter().map(describe).collect())?;
-    let unchecked = Vec::from_iter(
-        hosts
-            .iter()
-            .filter(|host| host.unchecked.is_some())
-            .map(|host| &*host.host),
-    );
+    let unchecked = hosts.iter().filter(|host| host.unchecked.is_some());
+    let unchecked = Vec::from_iter(unchecked.map(|host| &*host.host));
     if !unchecked.is_empty() {
         bail!("not checked: {}", unchecked.join(", "));
     }
@@ -45,22 +41,19 @@ pub async fn request_all(instance: &Instance, repair: bool) -> Result<Vec<HostFi
 }
 
 fn describe(host: &HostFindings) -> String {
-    let mut lines = Vec::from_iter(
-        host.unchecked
-            .iter()
-            .map(|reason| format!("NOT CHECKED: {reason}")),
-    );
+    let mut lines = Vec::new();
+    if let Some(reason) = &host.unchecked {
+        lines.push(format!("NOT CHECKED: {reason}"));
+    }
     for finding in &host.findings {
         lines.push(finding.line() + if finding.repaired { " (repaired)" } else { "" });
     }
     if lines.is_empty() {
         lines.push("no differences".to_owned());
     }
-    lines.extend(
-        host.warnings
-            .iter()
-            .map(|warning| format!("warning: {}", warning.line())),
-    );
+    for warning in &host.warnings {
+        lines.push(format!("warning: {}", warning.line()));
+    }
     lines
         .iter()
         .map(|line| format!("{}: {}\n", host.host, visible(line, &[])))

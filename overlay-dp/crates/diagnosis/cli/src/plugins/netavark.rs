@@ -264,41 +264,27 @@ impl Exec {
     /// Describes the options that have no effect. They don't stop a container.
     fn ignored_options(&self, ours: &NetworkInfo) -> Vec<String> {
         let network = &self.network;
+        let interface = network.network_interface.as_deref().unwrap_or_default();
         // podman passes `dns_enabled: false` to every plugin, so `--disable-dns` is invisible.
         let of_network = [
-            (
-                network
-                    .network_interface
-                    .iter()
-                    .any(|name| !name.is_empty()),
-                "--interface-name",
-            ),
+            (!interface.is_empty(), "--interface-name"),
             (network.ipam_option(IGNORED_IPAM).is_some(), "--ipam-driver"),
         ];
-        let given = of_network
-            .into_iter()
-            .filter_map(|(is_given, name)| is_given.then_some(name));
+        let mut ignored = Vec::new();
+        for (_, name) in of_network.iter().filter(|(is_given, _)| *is_given) {
+            ignored.push(format!("has the option {name}, which has no effect"));
+        }
         let of_container = self.network_options.options.iter().flat_map(BTreeMap::keys);
-        let of_container = of_container
-            .filter(|name| *name != ALLOW_IP_OPTION)
-            .map(|name| {
-                format!(
-                    "got the option {}, which has no effect, from the container {}",
-                    name.escape_debug(),
-                    self.container_name.escape_debug()
-                )
-            });
-        given
-            .map(|name| format!("has the option {name}, which has no effect"))
-            .chain(of_container)
-            .chain(
-                network
-                    .routes
-                    .iter()
-                    .flatten()
-                    .filter_map(|route| route.problem(ours)),
-            )
-            .collect()
+        for name in of_container.filter(|name| *name != ALLOW_IP_OPTION) {
+            ignored.push(format!(
+                "got the option {}, which has no effect, from the container {}",
+                name.escape_debug(),
+                self.container_name.escape_debug()
+            ));
+        }
+        let routes = network.routes.iter().flatten();
+        ignored.extend(routes.filter_map(|route| route.problem(ours)));
+        ignored
     }
 
     fn allowed_ips(&self) -> Result<Vec<AllowedIp>> {

@@ -12,11 +12,8 @@ use overlay_core::shell;
 const NAME_STEM: usize = 56;
 
 /// One `policy add` for each policy.
-pub fn commands(
-    Suggestions {
-        network, policies, ..
-    }: &Suggestions,
-) -> String {
+pub fn commands(found: &Suggestions) -> String {
+    let (network, policies) = (&found.network, &found.policies);
     let mut names = BTreeSet::new();
     let command = |it: &Connection| {
         let stem = format!("{network}.{}.{}", word(&it.subject, it), stem(it));
@@ -37,11 +34,8 @@ pub fn commands(
 }
 
 /// The part of a Compose file with the labels, for each stack.
-pub fn labels(
-    Suggestions {
-        network, policies, ..
-    }: &Suggestions,
-) -> String {
+pub fn labels(found: &Suggestions) -> String {
+    let (network, policies) = (&found.network, &found.policies);
     let mut stacks: BTreeMap<_, BTreeMap<_, Vec<&Connection>>> = BTreeMap::new();
     for policy in policies {
         let of_stack = stacks.entry(policy.stack.as_deref()).or_default();

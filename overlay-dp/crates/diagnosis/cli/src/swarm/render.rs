@@ -31,13 +31,9 @@ pub fn print_status(json: bool, status: &SwarmStatus) -> Result<()> {
 /// Fails if a check has failed.
 pub fn print_test(json: bool, report: &TestReport) -> Result<()> {
     print(json, report, || describe_test(report))?;
-    let failed = Vec::from_iter(
-        report
-            .checks
-            .iter()
-            .filter(|check| !check.failures.is_empty())
-            .map(|check| check.name),
-    );
+    let checks = report.checks.iter();
+    let failed = checks.filter(|check| !check.failures.is_empty());
+    let failed = Vec::from_iter(failed.map(|check| check.name));
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
     Ok(())
 }
@@ -130,15 +126,8 @@ fn describe_test(report: &TestReport) -> String {
         ]
     });
     let speeds = report.measured_between.as_ref().map(|[from, to]| {
-        table(
-            [
-                &format!("FROM {from} TO {to}"),
-                "ROUND TRIP",
-                "P99",
-                "TCP STREAM",
-            ],
-            speeds,
-        )
+        let path = format!("FROM {from} TO {to}");
+        table([path.as_str(), "ROUND TRIP", "P99", "TCP STREAM"], speeds)
     });
     let failures = report.checks.iter().flat_map(|check| {
         check

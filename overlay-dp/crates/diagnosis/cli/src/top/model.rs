@@ -148,18 +148,13 @@ impl Snapshot {
             }
         });
         let drops = now.status.drops.iter().filter(|(_, total)| **total > 0);
+        let alive = now.hosts.iter().filter(|host| host.state == "alive");
         let own = now.latency.iter().find(|row| row.host == now.status.host);
         Snapshot {
             at_ms: now.at_ms,
             host: now.status.host_name.clone(),
             manager: now.status.manager,
-            hosts: (
-                now.hosts
-                    .iter()
-                    .filter(|host| host.state == "alive")
-                    .count(),
-                now.hosts.len(),
-            ),
+            hosts: (alive.count(), now.hosts.len()),
             quorum: now.cluster.quorum,
             uptime_s: now.status.uptime_s,
             total,
@@ -283,14 +278,10 @@ fn rates<'a>(
         .map(|traffic| (traffic.port.as_str(), traffic))
         .collect();
     let known = now.traffic.iter().filter_map(|traffic| {
-        let before = old.get(traffic.port.as_str())?;
+        let port = traffic.port.as_str();
+        let before = old.get(port)?;
         let same = before.container == traffic.container;
-        same.then(|| {
-            (
-                traffic.port.as_str(),
-                Rates::since(before, traffic, seconds),
-            )
-        })
+        same.then(|| (port, Rates::since(before, traffic, seconds)))
     });
     known.collect()
 }

@@ -29,11 +29,8 @@ pub fn record(path: &Path, id: &str, of_network: &[IpAddr]) -> io::Result<()> {
     let _ = fs::remove_file(path);
     let mut file = File::create(path)?;
     file.lock()?;
-    writeln!(
-        file,
-        "{}",
-        Vec::from_iter(of_network.iter().map(IpAddr::to_string)).join(",")
-    )?;
+    let servers = Vec::from_iter(of_network.iter().map(IpAddr::to_string));
+    writeln!(file, "{}", servers.join(","))?;
     let Some(mut podman) = calling_podman() else {
         return Ok(());
     };
@@ -55,12 +52,8 @@ fn calling_podman() -> Option<Command> {
         .find_map(|line| line.strip_prefix("PPid:"))?
         .trim();
     let program = format!("/proc/{pid}/exe");
-    if !fs::read_link(&program)
-        .ok()?
-        .file_name()?
-        .to_str()?
-        .starts_with("podman")
-    {
+    let target = fs::read_link(&program).ok()?;
+    if !target.file_name()?.to_str()?.starts_with("podman") {
         return None;
     }
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
