@@ -16,13 +16,8 @@ pub struct Daemon(Option<i32>);
 impl Daemon {
     /// The peer of a connection.
     pub fn of(stream: &UnixStream) -> Daemon {
-        Daemon(
-            stream
-                .peer_cred()
-                .ok()
-                .and_then(|peer| peer.pid())
-                .filter(|pid| *pid > 0),
-        )
+        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+        Daemon(pid.filter(|pid| *pid > 0))
     }
 
     /// The default for `--dns`, from the daemon's options or its configuration file. The API doesn't show it.
@@ -43,14 +38,9 @@ impl Daemon {
             .unwrap_or("/etc/docker/daemon.json");
         let config = fs::read(self.path(file.as_ref())).unwrap_or_default();
         let config = parse_config(&config).unwrap_or_default();
+        let configured = config["dns"].as_array().into_iter().flatten();
         values_of("--dns")
-            .chain(
-                config["dns"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(Value::as_str),
-            )
+            .chain(configured.filter_map(Value::as_str))
             .flat_map(|list| list.split(','))
             .map(str::to_owned)
             .collect()

@@ -191,12 +191,8 @@ impl Client {
     /// Deletes all unused networks that have this one's labels, and are no newer. On a manager, these include
     /// Swarm's. Docker has no filter for a name or id.
     pub async fn prune_networks_like(&self, network: &Network) -> Result<()> {
-        let labels = Vec::from_iter(
-            network
-                .labels
-                .iter()
-                .map(|(key, value)| format!("{key}={value}")),
-        );
+        let labels = network.labels.iter();
+        let labels = Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}")));
         let created = network
             .unknown
             .get("Created")
@@ -243,11 +239,8 @@ impl Client {
     }
 
     async fn change_endpoint(&self, path: &str, body: &Value) -> Result<()> {
-        let response = timeout(
-            ENDPOINT_TIMEOUT,
-            self.exchange(Method::POST, path, Some(body)),
-        )
-        .await;
+        let request = self.exchange(Method::POST, path, Some(body));
+        let response = timeout(ENDPOINT_TIMEOUT, request).await;
         let (status, body) =
             response.with_context(|| format!("Docker does not answer {path}"))??;
         check(status, &body)

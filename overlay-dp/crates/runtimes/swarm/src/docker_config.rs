@@ -23,16 +23,11 @@ pub fn docker_socket(given: Option<PathBuf>) -> Result<PathBuf> {
             .map(|value| value.to_string_lossy().into_owned())
             .filter(|value| !value.is_empty())
     };
-    given.map_or_else(
-        || {
-            resolve(
-                variable("DOCKER_HOST"),
-                variable("DOCKER_CONTEXT"),
-                &directory(),
-            )
-        },
-        Ok,
-    )
+    if let Some(socket) = given {
+        return Ok(socket);
+    }
+    let (host, context) = (variable("DOCKER_HOST"), variable("DOCKER_CONTEXT"));
+    resolve(host, context, &directory())
 }
 
 fn resolve(host: Option<String>, context: Option<String>, dir: &Path) -> Result<PathBuf> {

@@ -37,12 +37,8 @@ const SECOND: i64 = 1_000_000_000;
 
 /// Creates the service anew, and returns its id. Unlike an update, that reaches all nodes at once.
 pub async fn create_service(client: &Client, request: &Request) -> Result<String> {
-    let mut spec = task::service_spec(
-        NAME,
-        request.image(),
-        &Call::Keeper(request.clone()),
-        Vec::new(),
-    );
+    let call = Call::Keeper(request.clone());
+    let mut spec = task::service_spec(NAME, request.image(), &call, Vec::new());
     spec.mode.global = Some(Scale::default());
     spec.update_config = Some(UpdateConfig {
         parallelism: 1,
@@ -141,11 +137,8 @@ fn start_time(instance: &Instance) -> Option<SystemTime> {
 
 /// Makes the task healthy if Docker runs the plugin. Fails if the agent can't install it.
 async fn check_plugin(client: &Client, instance: &Instance, since: Instant) -> Result<()> {
-    if client
-        .plugin(SWARM_DRIVER)
-        .await?
-        .is_some_and(|plugin| plugin.enabled)
-    {
+    let plugin = client.plugin(SWARM_DRIVER).await?;
+    if plugin.is_some_and(|plugin| plugin.enabled) {
         return Ok(fs::write(READY_FILE, "")?);
     }
     if since.elapsed() > PLUGIN_TIMEOUT {

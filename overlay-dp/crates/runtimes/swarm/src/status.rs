@@ -142,13 +142,10 @@ pub async fn of_nodes(access: &Nodes<'_>, nodes: &[Node]) -> Result<Vec<NodeStat
                 findings.context("Swarm can't fetch our job's log: restart Docker on that node")?;
             Ok(serde_json::from_value(findings.response)?)
         });
-        let mut status = describe(
-            node,
-            verified,
-            hosts
-                .iter()
-                .find(|host| host.host == node.name && host.unchecked.is_some()),
-        );
+        let unreached = hosts
+            .iter()
+            .find(|host| host.host == node.name && host.unchecked.is_some());
+        let mut status = describe(node, verified, unreached);
         if let Some(tasks) = pending
             .get(&node.id)
             .filter(|_| status.agent == AgentState::NoAnswer && node.takes_our_tasks())

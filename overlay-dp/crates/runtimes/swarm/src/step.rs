@@ -177,11 +177,8 @@ pub type Response = Result<Report, String>;
 impl Request {
     /// Takes the step on Docker's own node. A check pulls the release's image, unless that was loaded.
     pub async fn pull_and_run(&self, client: &Client) -> Result<Report> {
-        self.run(
-            client,
-            &image::id(client, self.image(), self.pulls()).await?,
-        )
-        .await
+        let image = image::id(client, self.image(), self.pulls()).await?;
+        self.run(client, &image).await
     }
 
     /// Whether the step looks for a newer image under the same name.

@@ -17,13 +17,8 @@ pub async fn remove(client: &Client, run: Option<&str>) -> Result<()> {
     let label = run.map_or(LABEL.to_owned(), |run| format!("{LABEL}={run}"));
     let filters = &[("label", &*label)];
     let removed = wait(REACTION_TIMEOUT + 2 * SETTLE_TIMEOUT, async || {
-        let services = Vec::from_iter(
-            client
-                .services(filters)
-                .await?
-                .into_iter()
-                .map(|service| service.id),
-        );
+        let services = client.services(filters).await?;
+        let services = Vec::from_iter(services.into_iter().map(|service| service.id));
         // A node keeps its copy of a network if it loses a task while it creates that copy.
         settle(client, &services, TaskState::Starting).await;
         for service in &services {

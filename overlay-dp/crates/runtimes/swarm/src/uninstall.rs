@@ -50,11 +50,8 @@ pub async fn uninstall(socket: &Path, is_forced: bool) -> Result<String> {
         "checking {}",
         names(all.iter().filter(|node| dispatcher.has_route(node)))
     );
-    let (mut ours, mut risks) = split(
-        dispatcher
-            .try_run(Step::CheckUnused, &all, CHECK_TIMEOUT)
-            .await?,
-    );
+    let checked = dispatcher.try_run(Step::CheckUnused, &all, CHECK_TIMEOUT);
+    let (mut ours, mut risks) = split(checked.await?);
     let reached = Vec::from_iter(ours.iter().map(|(node, _)| *node));
     let mut left = nodes_left(&all, &reached, &settings);
     risks.extend(left.iter().map(|node| {
@@ -214,11 +211,8 @@ async fn remove_agents<'n>(
         let announced = nodes
             .clone()
             .inspect(|node| eprintln!("{}: removing its agent", node.name));
-        let (done, failures) = split(
-            dispatcher
-                .try_run(Step::Remove, announced, START_TIMEOUT)
-                .await?,
-        );
+        let removed = dispatcher.try_run(Step::Remove, announced, START_TIMEOUT);
+        let (done, failures) = split(removed.await?);
         refuse_unless_forced(&failures, is_forced)?;
         left.extend(nodes.filter(|node| done.iter().all(|(other, _)| other.id != node.id)));
     }

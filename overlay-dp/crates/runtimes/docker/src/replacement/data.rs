@@ -113,11 +113,8 @@ impl Workload {
                 || candidates
                     .iter()
                     .any(|node| !self.survey.changes.contains_key(&node.id));
-            location.homes.extend(
-                unknown
-                    .into_iter()
-                    .zip(others.into_iter().map(|(_, id)| id.clone())),
-            );
+            let newest_first = others.into_iter().map(|(_, id)| id.clone());
+            location.homes.extend(unknown.into_iter().zip(newest_first));
         }
         location
     }

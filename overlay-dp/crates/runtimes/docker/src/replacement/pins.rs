@@ -13,11 +13,8 @@ impl Workload {
     pub fn candidates<'n>(&self, nodes: &'n [Node]) -> Vec<&'n Node> {
         let spec = self.intended_spec();
         let constraints = spec.task_template.constraints();
-        Vec::from_iter(
-            nodes
-                .iter()
-                .filter(|node| node.is_active && node.may_meet(constraints)),
-        )
+        let active = nodes.iter().filter(|node| node.is_active);
+        active.filter(|node| node.may_meet(constraints)).collect()
     }
 
     /// Whether its own spec leaves Swarm only one node for each new task.
@@ -35,11 +32,8 @@ impl Workload {
     /// Describes a task that runs on another node than its home, if there is one.
     pub fn describe_lost_homes(&self, homes: &Homes, nodes: &[Node]) -> Option<String> {
         let name = |id: &String| {
-            nodes
-                .iter()
-                .find(|node| node.id == *id)
-                .map_or(id, |node| &node.name)
-                .clone()
+            let node = nodes.iter().find(|node| node.id == *id);
+            node.map_or(id, |node| &node.name).clone()
         };
         let running = self.running_slots();
         // Scaling during an update can give a replica's place to a new one.
@@ -133,11 +127,8 @@ impl Workload {
     fn describe_pin(&self, added: &[String], limit: Option<usize>) -> String {
         let spec = self.intended_spec();
         let all = [spec.task_template.constraints(), added].concat();
-        let mut options = String::from_iter(
-            added
-                .iter()
-                .map(|text| format!(" --constraint-add {}", quote(text))),
-        );
+        let option = |text: &String| format!(" --constraint-add {}", quote(text));
+        let mut options = String::from_iter(added.iter().map(option));
         let mut placement =
             Vec::from_iter((!all.is_empty()).then(|| format!("constraints: {}", json!(all))));
         let mut update = Vec::new();

@@ -48,12 +48,8 @@ impl Workload {
                 tasks.entry(task.service_id.clone()).or_default().push(task);
             }
         }
-        let ready = BTreeSet::from_iter(
-            nodes
-                .iter()
-                .filter(|node| node.is_ready)
-                .map(|node| &node.id),
-        );
+        let ready = nodes.iter().filter(|node| node.is_ready);
+        let ready = BTreeSet::from_iter(ready.map(|node| &node.id));
         services.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
         let with_tasks = services.into_iter().map(|service| {
             let history = tasks.remove(&service.id).unwrap_or_default();

@@ -35,12 +35,8 @@ pub async fn run(
         return Ok(Vec::new());
     }
     let constraints = task::constraints_for(client, nodes).await?;
-    let spec = task::service_spec(
-        name,
-        request.image(),
-        &Call::Job(request.clone()),
-        constraints,
-    );
+    let call = Call::Job(request.clone());
+    let spec = task::service_spec(name, request.image(), &call, constraints);
     let job = start(client, spec).await?;
     let results = match ended_tasks(client, &job, nodes, limit).await {
         // These tasks remove their own containers.

@@ -114,12 +114,8 @@ pub async fn serve(client: &Client, node: &str) -> Result<()> {
     let mut puller = Client::new(SOCKET.into());
     puller.registry_auth = order.registry_auth;
     let run = async {
-        run_container(
-            client,
-            &order.request,
-            &image::id(&puller, &order.image, order.pulls).await?,
-        )
-        .await
+        let image = image::id(&puller, &order.image, order.pulls).await?;
+        run_container(client, &order.request, &image).await
     };
     match run.await {
         Ok(_) => Ok(()),

@@ -35,12 +35,8 @@ pub async fn repair_own_node(
         }
         (Agent::Missing, _) if are_managers_lost(client, &settings.roster, own).await? => {
             let backup = async {
-                settings
-                    .backup
-                    .as_ref()
-                    .context("there is none")?
-                    .load(client)
-                    .await
+                let stored = settings.backup.as_ref().context("there is none")?;
+                stored.load(client).await
             };
             if let Err(error) = backup.await {
                 eprintln!("warning: can't read the cluster's backup in Swarm: {error:#}");
@@ -206,11 +202,6 @@ async fn join(dispatcher: &Dispatcher<'_>, node: &Node, sealed: &str) -> Result<
         .decrypt(sealed)
         .context("can't read the cluster's join token")?;
     eprintln!("{}: joining the cluster", node.name);
-    dispatcher
-        .run_on(
-            Step::Install(Entry::Join(serde_json::from_slice(&invitation)?)),
-            node,
-        )
-        .await
-        .map(drop)
+    let step = Step::Install(Entry::Join(serde_json::from_slice(&invitation)?));
+    dispatcher.run_on(step, node).await.map(drop)
 }

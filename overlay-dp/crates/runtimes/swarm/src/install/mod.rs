@@ -164,22 +164,16 @@ async fn prepare<'a>(
         "--data-path-subnet and the agents' option --iface exclude each other: omit one, or add \
          --reset-options"
     );
-    Dispatcher::new(
-        client,
-        release,
-        wanted.subnet.map_or(underlay, Underlay::Subnet),
-    )
-    .await
+    let underlay = wanted.subnet.map_or(underlay, Underlay::Subnet);
+    Dispatcher::new(client, release, underlay).await
 }
 
 /// Lists the nodes, once a new leader has had time to find out which are up.
 async fn known_nodes(client: &Client) -> Result<Vec<Node>> {
     let known = wait(REACTION_TIMEOUT, async || {
         let nodes = client.nodes().await?;
-        Ok(none_left(
-            "Swarm's leader to hear from",
-            &names(nodes.iter().filter(|node| node.is_unknown)),
-        ))
+        let unknown = names(nodes.iter().filter(|node| node.is_unknown));
+        Ok(none_left("Swarm's leader to hear from", &unknown))
     });
     // A node that has never connected stays unknown, and counts as down.
     let _ = known.await;
@@ -233,14 +227,8 @@ async fn check_risks(
     if !closing_ports::may_close_ports(reports) {
         return Ok(());
     }
-    let (image, job) = (&dispatcher.request.release.image, &dispatcher.job);
-    let nodes = Nodes::new(
-        dispatcher.client,
-        instance,
-        Some(image.clone()),
-        job.clone(),
-    )
-    .await?;
+    let image = Some(dispatcher.request.release.image.clone());
+    let nodes = Nodes::new(dispatcher.client, instance, image, dispatcher.job.clone()).await?;
     let risks = closing_ports::risks(&nodes).await.unwrap_or_else(|error| {
         let text = format!("can't find out which published ports the upgrade closes: {error:#}");
         vec![RiskKind::Unchecked.risk(text)]
@@ -267,11 +255,8 @@ async fn wait_for_nodes(client: &Client, service: &str, reports: &Reports<'_>) -
                     && task.has_failed()
                     && *failed.entry(node.id.clone()).or_insert(task.id.clone()) != task.id
             }) {
-                failures.push(format!(
-                    "{}: {}",
-                    node.name,
-                    job::failure(client, node, task).await
-                ));
+                let cause = job::failure(client, node, task).await;
+                failures.push(format!("{}: {cause}", node.name));
             }
             pending.extend((!node.has_driver || node.takes_our_tasks() && !runs).then_some(node));
         }

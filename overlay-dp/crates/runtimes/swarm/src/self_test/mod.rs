@@ -65,13 +65,8 @@ impl SelfTest {
     /// Fails if the test can't be set up. Failed checks are in the report.
     pub async fn run(&self, socket: &Path, instance: &Instance) -> Result<TestReport> {
         let (client, mut results) = (&connect(socket).await?, Results::default());
-        let access = &Nodes::new(
-            client,
-            instance,
-            self.image.clone(),
-            job_name(client).await?,
-        )
-        .await?;
+        let job = job_name(client).await?;
+        let access = &Nodes::new(client, instance, self.image.clone(), job).await?;
         let image = access
             .image()
             .context("'swarm install' has not run, so add --image with an image of overlay-dp")?;
@@ -202,22 +197,11 @@ impl Setup<'_> {
 }
 
 async fn used_subnets(access: &Nodes<'_>) -> Result<Vec<IpNetwork>> {
-    let mut used = Vec::from_iter(
-        access
-            .client
-            .networks(&[])
-            .await?
-            .iter()
-            .flat_map(Network::subnets),
-    );
-    used.extend(
-        access
-            .client
-            .nodes()
-            .await?
-            .iter()
-            .filter_map(|node| node.address.map(IpNetwork::from)),
-    );
+    let networks = access.client.networks(&[]).await?;
+    let mut used = Vec::from_iter(networks.iter().flat_map(Network::subnets));
+    for node in access.client.nodes().await? {
+        used.extend(node.address.map(IpNetwork::from));
+    }
     // An agent that doesn't answer fails the test anyway.
     let ours: Vec<NetworkInfo> = access.get("/v1/networks").await.unwrap_or_default();
     used.extend(ours.iter().map(|network| network.subnet));

@@ -67,11 +67,8 @@ pub async fn check<'a>(
                 } else {
                     None
                 };
-                results.fail(
-                    check,
-                    &place,
-                    &describe(check, &fault, traced, servers.published),
-                );
+                let cause = describe(check, &fault, traced, servers.published);
+                results.fail(check, &place, &cause);
             }
         }
     }

@@ -145,13 +145,8 @@ impl Deployer<'_> {
         networks: &[&str],
         nodes: &[&Node],
     ) -> Result<Vec<Result<T>>> {
-        let tasks = self
-            .start(
-                &self.spec(part, role, networks, nodes).await?,
-                nodes,
-                TaskState::Complete,
-            )
-            .await?;
+        let spec = self.spec(part, role, networks, nodes).await?;
+        let tasks = self.start(&spec, nodes, TaskState::Complete).await?;
         let outputs = tasks.into_iter().map(async |task| {
             let log = self.client.task_log(&task?.id).await;
             serde_json::from_str(&log.stdout).ok().context(

@@ -29,22 +29,14 @@ impl Leaks {
     pub async fn release(&self, client: &Client) -> Result<()> {
         let ids = BTreeSet::from_iter(self.attachments.iter().map(|(container, _)| container));
         let inspector = Inspector::new(client).await?;
-        let work =
-            join_all(
-                ids.into_iter()
-                    .map(async |id| match inspector.inspect(id).await? {
-                        Some(container) => self
-                            .join_and_leave(client, &container)
-                            .await
-                            .with_context(|| {
-                                format!(
-                                    "can't detach container '{}'",
-                                    container.name.trim_start_matches('/')
-                                )
-                            }),
-                        None => Ok(()),
-                    }),
-            );
+        let work = join_all(ids.into_iter().map(async |id| {
+            let Some(container) = inspector.inspect(id).await? else {
+                return anyhow::Ok(());
+            };
+            let name = container.name.trim_start_matches('/');
+            let released = self.join_and_leave(client, &container).await;
+            released.with_context(|| format!("can't detach container '{name}'"))
+        }));
         let ours = self
             .networks
             .iter()

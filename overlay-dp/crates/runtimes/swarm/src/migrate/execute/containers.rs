@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use ipnetwork::IpNetwork;
 use overlay_docker::DOCKERS_DRIVER;
 use overlay_docker_api::{Node, ServiceTask};
@@ -152,13 +152,8 @@ impl Execution<'_> {
             network.goes_back = self.plan.migration.goes_back();
         }
         self.mark_taken_addresses(&mut networks).await?;
-        run_everywhere(
-            self.nodes,
-            &Work::Containers(phase, networks),
-            nodes,
-            START_TIMEOUT,
-        )
-        .await
+        let work = Work::Containers(phase, networks);
+        run_everywhere(self.nodes, &work, nodes, START_TIMEOUT).await
     }
 
     /// Finds the addresses that Swarm has given to others while a container was away. Docker would fail to get
@@ -218,10 +213,7 @@ pub async fn try_containers(
     if !networks.is_empty() {
         let work = Work::Containers(Phase::Connect, networks);
         let result = run_everywhere(nodes, &work, on, REACTION_TIMEOUT).await;
-        warn(
-            result
-                .map_err(|error| error.context("stopped containers may not have moved or started")),
-        );
+        warn(result.context("stopped containers may not have moved or started"));
     }
 }
 

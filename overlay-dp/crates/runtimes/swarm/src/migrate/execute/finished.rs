@@ -154,11 +154,8 @@ impl Execution<'_> {
                 } else {
                     replicas_node
                 };
-                stand_ins
-                    .names
-                    .entry(node.clone())
-                    .or_default()
-                    .push(container_name(name, task));
+                let names = stand_ins.names.entry(node.clone()).or_default();
+                names.push(container_name(name, task));
             }
             Ok(Ok(stand_ins))
         });
@@ -166,13 +163,8 @@ impl Execution<'_> {
         let used = nodes
             .iter()
             .filter(|node| stand_ins.names.contains_key(&node.id));
-        run_everywhere(
-            self.nodes,
-            &Work::CreateStandIns(stand_ins.clone()),
-            used,
-            REACTION_TIMEOUT,
-        )
-        .await
+        let work = Work::CreateStandIns(stand_ins.clone());
+        run_everywhere(self.nodes, &work, used, REACTION_TIMEOUT).await
     }
 
     /// Replaces the tasks behind a gate with placeholders.
