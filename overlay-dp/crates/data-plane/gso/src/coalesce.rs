@@ -232,12 +232,8 @@ impl Segment {
                     false => GsoType::TcpV6,
                 };
                 let number = u32::from_be_bytes([n0, n1, n2, n3]);
-                (
-                    protocol,
-                    usize::from(header[12] >> 4) * 4,
-                    number,
-                    header[13],
-                )
+                let header_len = usize::from(header[12] >> 4) * 4;
+                (protocol, header_len, number, header[13])
             }
             _ => return None,
         };
@@ -321,11 +317,8 @@ impl Segment {
             start: self.l4_at as u16,
             offset: self.protocol.checksum_offset(),
         };
-        put(
-            frame,
-            self.l4_at + usize::from(checksum.offset),
-            self.pseudo_sum(frame),
-        )?;
+        let sum_at = self.l4_at + usize::from(checksum.offset);
+        put(frame, sum_at, self.pseudo_sum(frame))?;
         let offload = Offload {
             checksum: Some(checksum),
             segments: Some(Segments {

@@ -20,12 +20,8 @@ pub fn with_checksum(frame: &mut [u8], offload: Offload, ip_at: usize) -> Option
     let (Some(segments), None) = (offload.segments, offload.checksum) else {
         return Some(offload);
     };
-    let l4_at = ip_at
-        + if frame.get(ip_at)? >> 4 == 6 {
-            IPV6_LEN
-        } else {
-            IPV4_LEN
-        };
+    let is_ipv6 = frame.get(ip_at)? >> 4 == 6;
+    let l4_at = ip_at + if is_ipv6 { IPV6_LEN } else { IPV4_LEN };
     let offset = segments.protocol.checksum_offset();
     let pseudo =
         (l4_at < frame.len()).then(|| pseudo_sum(frame, ip_at..l4_at, segments.protocol))?;

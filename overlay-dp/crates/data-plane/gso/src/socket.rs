@@ -2,7 +2,9 @@
 #![allow(unsafe_code)]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 use crate::batch::{Batch, FRAMES};
 use crate::outbox::Outbox;
@@ -99,12 +101,9 @@ impl PacketSocket {
     /// Opens a socket with a filter that drops everything. Until it has joined its fanout group, it
     /// would also receive the frames of the other sockets.
     fn bind(ifindex: u32, protocol: libc::c_int) -> io::Result<PacketSocket> {
-        let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-        // SAFETY: the arguments are numbers.
-        let fd = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
-        done(fd)?;
-        // SAFETY: a descriptor just opened, which nothing else owns.
-        let socket = PacketSocket(unsafe { OwnedFd::from_raw_fd(fd) });
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let fd = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
+        let socket = PacketSocket(fd);
 
         let nothing = [(libc::BPF_RET | libc::BPF_K, 0)];
         socket.set_program(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, nothing)?;
@@ -124,7 +123,7 @@ impl PacketSocket {
         };
         let len = size_of_val(&address) as libc::socklen_t;
         // SAFETY: pointer and length are those of `address`, which outlives the call.
-        done(unsafe { libc::bind(fd, (&raw const address).cast(), len) })?;
+        done(unsafe { libc::bind(socket.0.as_raw_fd(), (&raw const address).cast(), len) })?;
         Ok(socket)
     }
 
