@@ -2,7 +2,7 @@
 //! manager; if only the leader can handle it, the others answer with the leader's address.
 
 pub mod client;
-pub mod member_requests;
+mod member_requests;
 pub mod server;
 
 pub use client::{Origin, unexpected_response};

@@ -1,38 +1,23 @@
 //! Checks a member's request, and turns it into a command for Raft.
 
-use std::sync::Arc;
-
 use overlay_core::cluster_state::{self, Command, LeaseRequest};
 use overlay_core::format::Only;
 use overlay_core::model::{NetworkId, Vni};
 use overlay_raft::{ProposeError, Raft};
 
-use crate::admission::admit::{Admission, check_can_manage, check_info, renew};
-use crate::history::{Access, History};
+use super::server::ControlServer;
+use crate::admission::admit::{check_can_manage, check_info, renew};
+use crate::history::Access;
 use crate::identity::pki;
 use crate::identity::token::new_secret;
 use crate::managers::audit;
-use crate::managers::guard::QuorumGuard;
 use crate::managers::request_error::{RequestError, denied, is_manager, read};
-use crate::members::Members;
-use crate::refusals::Refusals;
-use crate::state::replica::Replica;
 use crate::transport::wire::{Request, RequestEnvelope, Response};
 use crate::transport::{REQUEST_TIMEOUT, Sender};
 
-/// Handles members' requests on a manager.
-pub struct MemberRequests {
-    pub refusals: Arc<Refusals>,
-    pub replica: Arc<Replica>,
-    pub members: Arc<Members>,
-    pub guard: Arc<QuorumGuard>,
-    pub history: Arc<History>,
-    pub admission: Arc<Admission>,
-}
-
-impl MemberRequests {
+impl ControlServer {
     /// Handles a request from a host with a certificate, other than Raft's messages.
-    pub(super) async fn handle(
+    pub(super) async fn handle_member(
         &self,
         raft: &Raft,
         sender: Sender,

@@ -11,11 +11,13 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::member_requests::MemberRequests;
 use crate::admission::admit::Admission;
+use crate::history::History;
 use crate::managers::RaftSlot;
 use crate::managers::connector::Connector;
+use crate::managers::guard::QuorumGuard;
 use crate::managers::request_error::{RequestError, denied, too_old};
+use crate::members::Members;
 use crate::peer_addresses::AddressBook;
 use crate::peer_addresses::dial::Dialer;
 use crate::refusals::Refusals;
@@ -46,7 +48,9 @@ pub struct ControlServer {
     pub raft: Arc<RaftSlot>,
     pub connector: Arc<Connector>,
     pub admission: Arc<Admission>,
-    pub member_requests: Arc<MemberRequests>,
+    pub members: Arc<Members>,
+    pub guard: Arc<QuorumGuard>,
+    pub history: Arc<History>,
     /// Limits the concurrent requests without a certificate to [`MAX_JOINS`].
     pub joins: Semaphore,
 }
@@ -178,7 +182,7 @@ impl ControlServer {
             request @ (Request::Join { .. } | Request::Rejoin { .. }) if is_manager => {
                 self.admission.admit(&raft, from.format, request).await
             }
-            _ => self.member_requests.handle(&raft, from, envelope).await,
+            _ => self.handle_member(&raft, from, envelope).await,
         };
         result.unwrap_or_else(|error| refusal(&raft, error))
     }

@@ -7,7 +7,6 @@ use tokio::sync::Semaphore;
 use super::parts::Parts;
 use crate::admission::admit::Admission;
 use crate::control::client::ControlClient;
-use crate::control::member_requests::MemberRequests;
 use crate::control::server::{ControlServer, MAX_JOINS};
 use crate::gossip::connections::Connections;
 use crate::gossip::neighbours::MaintainedHosts;
@@ -50,14 +49,6 @@ impl Parts {
             members: self.members.clone(),
             history: self.history.clone(),
         });
-        let member_requests = Arc::new(MemberRequests {
-            refusals: self.refusals.clone(),
-            replica: self.replica.clone(),
-            members: self.members.clone(),
-            guard,
-            history: self.history.clone(),
-            admission: admission.clone(),
-        });
         Arc::new(ControlServer {
             tasks: self.tasks.clone(),
             refusals: self.refusals.clone(),
@@ -68,7 +59,9 @@ impl Parts {
             raft: self.raft.clone(),
             connector: self.connector.clone(),
             admission,
-            member_requests,
+            members: self.members.clone(),
+            guard,
+            history: self.history.clone(),
             joins: Semaphore::new(MAX_JOINS),
         })
     }
