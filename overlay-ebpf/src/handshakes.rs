@@ -9,11 +9,11 @@ use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::LruHashMap;
+use aya_ebpf::maps::{LruHashMap, RingBuf};
 use overlay_common::conntrack::{Conntrack, Key, Scratch};
 use overlay_common::redispatch::tasks::{self, Avoid, Search};
 use overlay_common::redispatch::{
-    self, Answer, Event, Handshake, Handshakes, RefusalKey, Syn, UNDECIDED,
+    self, Answer, Event, Handshake, Handshakes, RefusalKey, Syn, UNDECIDED, hold,
 };
 use overlay_common::{service, sizes};
 
@@ -38,9 +38,12 @@ static OVL_OUTCOMES: LruHashMap<u32, [i64; Event::COUNT]> =
     LruHashMap::with_max_entries(1 << 14, 0);
 #[map]
 static OVL_REFUSALS: LruHashMap<RefusalKey, u32> = LruHashMap::with_max_entries(1 << 12, 0);
-/// The keys for which [`Handshakes::is_serving`] holds. The value has no meaning.
+/// See [`Handshakes::set_outage`].
 #[map]
-static OVL_SERVING: LruHashMap<u64, u8> = LruHashMap::with_max_entries(1 << 14, 0);
+static OVL_OUTAGES: LruHashMap<u64, u32> = LruHashMap::with_max_entries(1 << 14, 0);
+/// A connection that finds no room here waits for its client's retransmission.
+#[map]
+static OVL_WAITING: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
 
 /// The handshake with this key.
 #[inline(always)]
@@ -110,17 +113,24 @@ impl Handshakes for Maps {
     }
 
     #[inline(always)]
-    fn is_serving(&self, key: u64) -> bool {
-        OVL_SERVING.get_ptr(key).is_some()
+    fn outage(&self, key: u64) -> Option<u32> {
+        // SAFETY: an aligned number in a map, whose memory outlives the program's run.
+        let read = |since: *const u32| unsafe { since.read_volatile() };
+        OVL_OUTAGES.get_ptr(key).map(read)
     }
 
     #[inline(always)]
-    fn set_serving(&self, key: u64, is_serving: bool) {
-        match (self.is_serving(key), is_serving) {
-            (false, true) => drop(OVL_SERVING.insert(key, 0, 0)),
-            (true, false) => drop(OVL_SERVING.remove(key)),
-            _ => {}
+    fn set_outage(&self, key: u64, since_ms: Option<u32>) {
+        match (self.outage(key) == since_ms, since_ms) {
+            (true, _) => {}
+            (false, Some(since_ms)) => drop(OVL_OUTAGES.insert(key, since_ms, 0)),
+            (false, None) => drop(OVL_OUTAGES.remove(key)),
         }
+    }
+
+    #[inline(always)]
+    fn retry_later(&self, key: &Key) {
+        let _ = OVL_WAITING.output::<Key>(key, 0);
     }
 
     global_methods! {
@@ -135,6 +145,14 @@ impl Handshakes for Maps {
         fn settle(scratch, is_current: bool) -> Answer {
             redispatch::settle(&Maps, scratch, is_current)
         } else Answer::Late;
+
+        fn hold(scratch) -> bool {
+            hold::hold(&Maps, scratch)
+        } else false;
+
+        fn hold_or_refuse(scratch, mark: u32) -> Syn {
+            hold::hold_or_refuse(&Maps, scratch, mark)
+        } else Syn::Late;
 
         fn has_task(scratch, mark: u32, may_wait: bool) -> bool {
             service::has_task(&Maps, scratch, mark, may_wait)

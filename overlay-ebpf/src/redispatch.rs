@@ -1,5 +1,5 @@
 //! Sends what [redispatch](overlay_common::redispatch) needs: a client's SYN in place of a task's refusal,
-//! a reset for a task that has lost or in place of one that has ended, and the denial of a SYN.
+//! a reset for a task that has lost or in place of one that is missing, and the denial of a SYN.
 //!
 //! Any program may see a reason for that. It sends the frame over the punt link and back, which needs no
 //! agent. So only the program for the agent's frames has the code here, and the frame comes there with
@@ -10,11 +10,12 @@ use aya_ebpf::helpers::bpf_clone_redirect;
 use overlay_common::capture::Place;
 use overlay_common::conntrack::{Kind, Scratch, tcp};
 use overlay_common::counters::{DropReason, Stat};
+use overlay_common::layout::PortEntry;
 use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE};
 use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Tables, Verdict, resend_then};
 use overlay_common::wire::{
-    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, OUTER_V4_LEN, put_word, word,
+    ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, IPV4_LEN, IPV6_LEN, OUTER_V4_LEN, mac_eq, put_word, word,
 };
 use overlay_common::{ingress, punt};
 
@@ -47,6 +48,8 @@ enum Turned {
     Segment,
     /// It is a SYN to a service now.
     Syn,
+    /// It is a reset for the port now.
+    Refused,
     /// Its connection has ended or gone on meanwhile.
     Late,
     /// The kernel refused to change it.
@@ -118,6 +121,7 @@ pub fn resend(
     };
     match turned {
         Turned::Delivered => return Ok(TC_ACT_STOLEN),
+        Turned::Refused => return packet.redirect(port),
         Turned::Late => return Err(DropReason::LateAnswer),
         Turned::Failed => return Err(DropReason::Helper),
         Turned::Segment => {
@@ -130,6 +134,8 @@ pub fn resend(
             balanced.result()?;
             if balanced == Balanced::Back {
                 return packet.redirect(port);
+            } else if balanced == Balanced::Turned {
+                return Ok(detour(packet, punt::Kind::ToRedispatch, port));
             }
             if Maps.port(port).is_some_and(|entry| entry.is_policed()) {
                 policy::filter_from(packet, vni, port).result()?;
@@ -180,7 +186,10 @@ fn decide<'s>(packet: &Skb, port: u32, slot: Vacant<'s>) -> Decided<'s> {
 extern "C" fn ovl_redispatch(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
     turn(&mut Skb::new(ctx), vni, |packet, scratch| {
         let parsed = &scratch.packet;
-        if parsed.is_syn() {
+        let is_clients = |entry: &PortEntry| mac_eq(&entry.mac, scratch.src_mac());
+        if parsed.is_syn() && Maps.port(port).is_some_and(is_clients) {
+            return refuse(packet, scratch).map(|_| Turned::Refused);
+        } else if parsed.is_syn() {
             return reply(packet, scratch, tcp::DENIAL, (0, parsed.tcp_sequence()));
         } else if parsed.is_syn_ack() {
             return reply(packet, scratch, tcp::RST, (parsed.tcp_acknowledgement(), 0));
@@ -202,7 +211,7 @@ extern "C" fn ovl_redispatch(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned
 }
 
 /// Gives a SYN to the task behind `port`. If the task's link is gone, turns it into the reset that the
-/// task would have sent (RFC 9293 section 3.10.7.1). This is a global function too.
+/// task would have sent. This is a global function too.
 // SAFETY: nothing else has this name.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -214,10 +223,16 @@ extern "C" fn ovl_offer(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned {
         if status != NET_XMIT_CN && status != -EINVAL && status != -ENETDOWN {
             return Ok(Turned::Delivered);
         }
-        let syn = &scratch.packet;
-        let next = syn.tcp_sequence().wrapping_add(syn.tcp_data_len() + 1);
-        reply(packet, scratch, tcp::RST | tcp::ACK, (0, next))
+        refuse(packet, scratch)
     })
+}
+
+/// Turns the parsed SYN into the reset that refuses it (RFC 9293 section 3.10.7.1).
+#[inline(always)]
+fn refuse(packet: &mut Skb, scratch: &Scratch) -> Result<Turned, DropReason> {
+    let syn = &scratch.packet;
+    let next = syn.tcp_sequence().wrapping_add(syn.tcp_data_len() + 1);
+    reply(packet, scratch, tcp::RST | tcp::ACK, (0, next))
 }
 
 /// Turns the parsed segment into one for its sender, with these flags, sequence and acknowledgement number.

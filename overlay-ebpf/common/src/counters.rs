@@ -135,7 +135,7 @@ counters! {
         /// The programs have reached a state that their own logic rules out: a bug in them, in the
         /// compiler or in the kernel's verifier.
         Internal => "internal-error",
-        /// A task has refused a SYN that another one has accepted or may yet accept, or a SYN has crossed its answer.
+        /// A task has refused a SYN that another one has accepted or may yet accept, or a SYN has crossed its answer or is held.
         LateAnswer => "late-answer",
     }
 }

@@ -95,7 +95,7 @@ pub enum Reason {
     /// one.
     CantEncap = 7,
     /// A frame to a VIP that no backend can have: there is none, or the frame isn't part of a
-    /// connection.
+    /// connection. From the agent: a segment without data in place of a task that is gone, which no policy filters.
     NoBackend = 8,
     /// The answer to an echo request, which has come to the data port (uplink only).
     Echo = 9,
@@ -136,7 +136,7 @@ impl Reason {
 pub struct Marker {
     /// Where the frame comes from, or where it should go.
     pub kind: Kind,
-    /// Why it was punted. `None` on frames from the agent.
+    /// Why it was punted. Of the agent's frames, only those with [`Reason::NoBackend`] have one.
     pub reason: Option<Reason>,
     /// The ifindex of the port or the uplink. 0 if it has no meaning.
     pub ifindex: u32,

@@ -23,7 +23,7 @@ use crate::counters::DropReason;
 use crate::layout::{FdbKey, NeighbourKey, pod};
 use crate::outer::mix;
 use crate::redispatch::tasks::{self, FIRST_SLOT};
-use crate::redispatch::{self, Answer, Event, Handshakes, Syn, TRACED_SEQUENCE};
+use crate::redispatch::{self, Answer, Handshakes, Syn, TRACED_SEQUENCE};
 use crate::source_port::{self, Sockets};
 use crate::verdict::Tables;
 use crate::wire::{
@@ -89,7 +89,7 @@ pub trait Slots {
 ///
 /// The task may be the sender itself. Then the frame goes back with its source and destination
 /// exchanged. So the task takes its own connection for one from the VIP. It replies to the VIP,
-/// which sends the reply back in the same way. Only such replies get the other answers.
+/// which sends the reply back in the same way. Only such replies, and SYNs that no task can have, get the other answers.
 ///
 /// # Errors
 /// Refuses a new connection for which there is no source port, or no room in conntrack.
@@ -112,7 +112,7 @@ pub fn choose<T: Handshakes, S: Sockets>(
         if syn == Syn::Again && has_entry && ip_eq(&scratch.entry.peer.ip, &scratch.target.ip) {
             syn = Syn::Tracked;
         } else if syn == Syn::First && !tables.pick(scratch, mark, true) {
-            syn = Syn::NoTask;
+            syn = tables.hold_or_refuse(scratch, mark);
         }
     } else if has_entry && tables.has_task(scratch, mark, scratch.flow.is_tcp()) {
         match scratch.entry.state.is_refused() && scratch.packet.has_header() {
@@ -137,6 +137,7 @@ pub fn choose<T: Handshakes, S: Sockets>(
     match syn {
         Syn::NoTask => return Ok(Answer::Unrelated),
         Syn::Late => return Ok(Answer::Late),
+        Syn::Refused => return Ok(Answer::Reset),
         Syn::Tracked => {
             copy_mac(&mut scratch.entry.vip_mac, &scratch.macs[0]);
             scratch.update(table, Direction::Original);
@@ -217,10 +218,6 @@ pub fn pick<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32, is_new:
     let has_task = find_first(tables, scratch, mark, is_new);
     if is_new && has_task {
         redispatch::begin(tables, scratch);
-    } else if is_new {
-        let service = identity(tables, scratch, mark);
-        tables.count_event(service, Event::Opened);
-        tables.count_event(service, Event::Refused);
     }
     has_task
 }
@@ -394,7 +391,7 @@ pub fn has_task<T: Handshakes>(
 
 /// The identity of the service that the parsed frame is for, or 0.
 #[inline(always)]
-fn identity<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> u32 {
+pub(crate) fn identity<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> u32 {
     let vip = tables.fdb(&FdbKey::new(scratch.flow.vni, *scratch.dst_mac()));
     match vip.map_or(0, |vip| vip.identity()) {
         // The gateway stands for all services without a VIP.

@@ -51,7 +51,7 @@ pub enum Balanced {
     Back,
     /// It is unchanged, because there is no backend, or because it isn't part of a connection.
     No,
-    /// It answers the sender's own SYN, and needs [`Verdict::Redispatch`].
+    /// It answers the sender's own SYN, or is a SYN that is refused. It needs [`Verdict::Redispatch`].
     Turned,
     /// See [`DropReason::LateAnswer`].
     Late,

@@ -86,6 +86,15 @@ impl<T> BackendSet<T> {
         self
     }
 
+    /// Drains the tasks that fail their health check, even if none passes.
+    pub fn drain_failing(&mut self) {
+        for (_, health) in &mut self.tasks {
+            if *health >= Health::Failing {
+                *health = Health::Withdrawn.max(*health);
+            }
+        }
+    }
+
     /// Drains all other tasks, if one of those that match passes its health check.
     pub fn prefer(&mut self, is_preferred: impl Fn(&T) -> bool) {
         let passes =

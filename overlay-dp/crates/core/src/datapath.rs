@@ -98,6 +98,10 @@ pub struct Outcomes {
     pub denied: u64,
     /// No task has answered within five seconds.
     pub unanswered: u64,
+    /// They have had to wait for a task. Each of these also has one of the outcomes above in the end.
+    pub held: u64,
+    /// While the service is being held, the number of connections that wait now.
+    pub waiting: Option<u64>,
 }
 
 /// The directory for pins of the current map layout. Increase it with every change of

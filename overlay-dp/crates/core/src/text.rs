@@ -1,4 +1,6 @@
-//! Text: serde support for types that are stored and sent as such, and lists in messages.
+//! Text: serde support for types that are stored and sent as such, lists in messages, and durations.
+
+use std::time::Duration;
 
 /// Implements the conversions that `#[serde(try_from = "String", into = "String")]` needs, with the
 /// type's `FromStr` and `Display`.
@@ -21,6 +23,31 @@ macro_rules! string_conversions {
 }
 
 pub(crate) use string_conversions;
+
+const UNITS: [(&str, f64); 5] = [
+    ("ms", 0.001),
+    ("s", 1.0),
+    ("m", 60.0),
+    ("h", 3600.0),
+    ("d", 86_400.0),
+];
+
+/// Parses seconds, or a duration as Docker writes it, such as `1h30m`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let seconds = text.parse().ok().or_else(|| with_units(text))?;
+    Duration::try_from_secs_f64(seconds).ok()
+}
+
+fn with_units(mut text: &str) -> Option<f64> {
+    let mut seconds = None;
+    while !text.is_empty() {
+        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let (unit, factor) = UNITS.iter().find(|(unit, _)| rest.starts_with(unit))?;
+        *seconds.get_or_insert(0.0) += number.parse::<f64>().ok()? * factor;
+        text = &rest[unit.len()..];
+    }
+    seconds
+}
 
 /// Lists the first five items, and says how many more there are.
 pub fn first_few(items: impl IntoIterator<Item: std::fmt::Display>, separator: &str) -> String {

@@ -264,9 +264,6 @@ fn evaluate<T: Tables>(
         && (tables.port(scratch.policy.to_host))
             .is_some_and(|router| router.flags & PORT_REDIRECTS != 0);
     if actions & ENFORCED != ALLOW || !(is_deferred || admits(tables, scratch, sets.pod)) {
-        if direction == Direction::Ingress && is_reset_from_vip(tables, scratch) {
-            return Ok(Passage::Direct);
-        }
         return Err(DropReason::Policy);
     }
     scratch.policy.audited = (actions & !ENFORCED) as u32;
@@ -275,16 +272,6 @@ fn evaluate<T: Tables>(
         true => Passage::ViaHost,
         false => Passage::Direct,
     })
-}
-
-/// Whether the parsed frame ends a connection whose task is gone. Only the agent can send from a
-/// VIP's MAC.
-#[inline(always)]
-fn is_reset_from_vip<T: Tables>(tables: &T, scratch: &Scratch) -> bool {
-    scratch.packet.is_reset()
-        && tables
-            .sender(&FdbKey::new(scratch.flow.vni, *scratch.src_mac()))
-            .is_some_and(FdbEntry::is_service)
 }
 
 /// Fills in the query for the parsed frame. Returns false if the frame is invalid, or has another

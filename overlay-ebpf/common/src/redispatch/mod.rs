@@ -5,6 +5,7 @@
 //! - If a task refuses, the programs turn its refusal into the saved SYN, for the [next task](tasks).
 //! - If the client retransmits its SYN, the next task gets that.
 //! - The first SYN-ACK wins, from whichever task. Later ones are turned into resets.
+//! - If no task accepts, the connection may be [held](hold) until one does.
 //!
 //! Only the first SYN and the deciding answer write the connection's conntrack entry. Other attempts just
 //! add an entry that leads their answers to it, so they can't undo what another CPU has decided.
@@ -12,6 +13,7 @@
 //! A UDP flow has no handshake. An ICMP error from its task marks its conntrack entry, and its next
 //! datagram goes to the next task.
 
+pub mod hold;
 mod mark;
 mod outcomes;
 pub mod tasks;
@@ -19,7 +21,7 @@ pub mod tasks;
 pub use mark::Mark;
 pub use outcomes::{Event, RefusalKey};
 
-use crate::conntrack::{Conntrack, Direction, Peer, Scratch, State};
+use crate::conntrack::{Conntrack, Direction, Key, Peer, Scratch, State};
 use crate::layout::{FdbKey, pod};
 use crate::service::{self, Slots};
 use crate::verdict::Tables;
@@ -62,7 +64,7 @@ pub struct Handshake {
     pub service: u32,
     /// The SYN's [`Mark`] at a published port, or 0 at a VIP.
     pub mark: u32,
-    /// When the first SYN came: see [`Handshakes::now_ms`].
+    /// When the first SYN came, or when it was last held: see [`Handshakes::now_ms`].
     pub began_ms: u32,
     /// When the task got the SYN.
     pub sent_ms: u32,
@@ -84,10 +86,14 @@ pub struct Handshake {
     silent: [u32; SILENT_TASKS],
     /// The same for those that have refused since the client's last SYN.
     refused: [u32; ATTEMPTS],
+    /// One of [`hold::NOT_HELD`], [`hold::WAITING`] and [`hold::RESUMED`].
+    pub hold: u32,
+    /// For how long it has waited for its last attempt, if it has been held.
+    interval_ms: u32,
     /// The first SYN's header. Only the programs use it.
     pub syn: SavedHeader,
 }
-pod!(Handshake, 208);
+pod!(Handshake, 216);
 
 /// A TCP header, padded with zeros.
 #[repr(transparent)]
@@ -112,8 +118,10 @@ pub enum Syn {
     Tracked,
     /// Nowhere, because no task may have it.
     NoTask,
-    /// Nowhere, because it has just been answered.
+    /// Nowhere, because it has just been answered, or is held.
     Late,
+    /// Back to the client, as a reset.
+    Refused,
 }
 
 /// What happens to a frame that may belong to a balanced connection.
@@ -126,7 +134,7 @@ pub enum Answer {
     Deliver,
     /// It is a refusal. It is translated, and then the SYN is sent again in its place.
     Redispatch,
-    /// It is the SYN-ACK of a task that has lost, and becomes a reset for that task.
+    /// It is the SYN-ACK of a task that has lost, or a SYN that is refused. It becomes a reset for its sender.
     Reset,
     /// It is dropped, because another task has the connection, or may still accept it.
     Late,
@@ -174,13 +182,17 @@ pub trait Handshakes: Tables + Slots + Sized {
     /// Records whether a task has refused its last connection to a port.
     fn set_refusing(&self, _: &RefusalKey, _is_refusing: bool) {}
 
-    /// What [`Handshakes::set_serving`] has recorded.
-    fn is_serving(&self, _key: u64) -> bool {
-        false
+    /// What [`Handshakes::set_outage`] has recorded.
+    fn outage(&self, _key: u64) -> Option<u32> {
+        None
     }
 
-    /// Records whether the service or the port with this key has accepted connections.
-    fn set_serving(&self, _key: u64, _is_serving: bool) {}
+    /// Records since when the service or the port with this key has accepted no connection, or
+    /// [`hold::ACCEPTING`]. `None` removes the record.
+    fn set_outage(&self, _key: u64, _since_ms: Option<u32>) {}
+
+    /// Asks the agent to have the handshake with this key tried again soon.
+    fn retry_later(&self, _: &Key) {}
 
     // The programs make each of the following a function of its own.
 
@@ -197,6 +209,16 @@ pub trait Handshakes: Tables + Slots + Sized {
     /// Calls [`settle`].
     fn settle(&self, scratch: &mut Scratch, is_current: bool) -> Answer {
         settle(self, scratch, is_current)
+    }
+
+    /// Calls [`hold::hold`].
+    fn hold(&self, scratch: &mut Scratch) -> bool {
+        hold::hold(self, scratch)
+    }
+
+    /// Calls [`hold::hold_or_refuse`].
+    fn hold_or_refuse(&self, scratch: &mut Scratch, mark: u32) -> Syn {
+        hold::hold_or_refuse(self, scratch, mark)
     }
 
     /// Calls [`service::has_task`].
@@ -230,18 +252,22 @@ pub fn dispatch<T: Handshakes>(
             // More likely, this is the next connection: two FINs on two CPUs may overwrite each other's record.
             tasks::begin_search(tables, scratch, mark);
             scratch.target.set(&scratch.entry.peer);
+            (scratch.handshake.hold, scratch.handshake.interval_ms) = (hold::NOT_HELD, 0);
             begin(tables, scratch);
             scratch.entry.state = State::NEW;
         }
         return Syn::Tracked;
     }
     if has_handshake && scratch.handshake.sequence == scratch.packet.tcp_sequence() {
-        if scratch.handshake.winner == UNDECIDED {
+        if scratch.handshake.hold == hold::WAITING {
+            return hold::resume(tables, scratch);
+        } else if scratch.handshake.winner == UNDECIDED {
             return repeat(tables, scratch);
         } else if is_waiting {
             return Syn::Late;
         }
     }
+    (scratch.handshake.hold, scratch.handshake.interval_ms) = (hold::NOT_HELD, 0);
     Syn::First
 }
 
@@ -257,7 +283,9 @@ pub fn begin<T: Handshakes>(tables: &T, scratch: &mut Scratch) {
     if scratch.handshake.service != 0 {
         tables.add_handshake(scratch);
         // The agent subtracts the handshakes that it finds from this counter, so they are added first.
-        tables.count_event(scratch.handshake.service, Event::Opened);
+        if scratch.handshake.hold == hold::NOT_HELD {
+            tables.count_event(scratch.handshake.service, Event::Opened);
+        }
     }
 }
 
@@ -284,6 +312,9 @@ fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
         let handshake = &mut scratch.handshake;
         scratch.target.set(&handshake.task);
         handshake.data_len = handshake.data_len.max(scratch.packet.tcp_data_len());
+    } else if scratch.handshake.data_len == 0 && tables.hold(scratch) {
+        tables.update_handshake(scratch);
+        return Syn::Late;
     } else {
         return Syn::NoTask;
     }
@@ -404,7 +435,7 @@ fn go_on<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Option<Answer> {
         offer(tables, scratch);
         scratch.handshake.repetitions = scratch.handshake.repetitions.wrapping_sub(1);
         answer = Answer::Redispatch;
-    } else if scratch.handshake.silent.iter().all(|task| *task == 0) {
+    } else if scratch.handshake.silent.iter().all(|task| *task == 0) && !tables.hold(scratch) {
         return None;
     }
     let is_undecided = tables.update_handshake(scratch);

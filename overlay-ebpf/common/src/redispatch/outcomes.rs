@@ -1,5 +1,6 @@
 //! Counts what becomes of new connections, and tells failures from what is no fault of the service.
 
+use super::hold::ACCEPTING;
 use super::tasks::tag;
 use super::{ANSWER_TIMEOUT_MS, Handshakes};
 use crate::conntrack::Scratch;
@@ -24,11 +25,13 @@ pub enum Event {
     Closed,
     /// A policy has dropped its SYN.
     Denied,
+    /// It has begun to be [held](super::hold). One of the other outcomes follows.
+    Held,
 }
 
 impl Event {
     /// The number of events, and so of a service's counters.
-    pub const COUNT: usize = 6;
+    pub const COUNT: usize = 7;
 }
 
 /// A task's TCP port at which it has refused a connection.
@@ -54,12 +57,14 @@ pub fn record<T: Handshakes>(tables: &T, scratch: &Scratch, is_accepted: bool) -
         ip: scratch.target.ip,
         port: u16::from_be(half(&flow.ports, 2)).into(),
     };
-    let any_port = u64::from(handshake.service) << 32;
-    let port = any_port | (Family::of(&flow.dst) as u64 + 1) << 16 | u64::from(refusal.port);
+    let (port, any_port) = (port_key(scratch), any_port_key(handshake.service));
     if is_accepted {
-        tables.set_serving(port, true);
-        tables.set_serving(any_port, true);
-    } else if !tables.is_serving(port) && tables.is_serving(any_port) {
+        if tables.outage(port) != Some(ACCEPTING) {
+            tables.set_outage(port, Some(ACCEPTING));
+            tables.set_outage(unknown_ports_key(handshake.service), Some(ACCEPTING));
+        }
+        tables.set_outage(any_port, Some(ACCEPTING));
+    } else if tables.outage(port).is_none() && tables.outage(any_port).is_some() {
         return Event::Closed;
     }
     tables.set_refusing(&refusal, !is_accepted);
@@ -75,10 +80,29 @@ pub fn record<T: Handshakes>(tables: &T, scratch: &Scratch, is_accepted: bool) -
 pub fn count<T: Handshakes>(tables: &T, Scratch { handshake, .. }: &Scratch, event: Event) {
     if event == Event::Refused {
         // Until the next connection is accepted, the service accepts none at all.
-        tables.set_serving(u64::from(handshake.service) << 32, false);
+        tables.set_outage(any_port_key(handshake.service), None);
     }
     let is_in_time = tables.now_ms().wrapping_sub(handshake.began_ms) < ANSWER_TIMEOUT_MS;
     if is_in_time && handshake.is_denied == 0 {
         tables.count_event(handshake.service, event);
     }
+}
+
+/// The key of the record for the selected flow's port and family. It exists once a connection was accepted there.
+#[inline(always)]
+pub fn port_key(Scratch { key, handshake, .. }: &Scratch) -> u64 {
+    let port = u16::from_be(half(&key.flow.ports, 2));
+    any_port_key(handshake.service) | (Family::of(&key.flow.dst) as u64 + 1) << 16 | u64::from(port)
+}
+
+/// The key of the record that exists while a service accepts connections at any port.
+#[inline(always)]
+fn any_port_key(service: u32) -> u64 {
+    u64::from(service) << 32
+}
+
+/// The key of the record for all ports of a service that have none of their own.
+#[inline(always)]
+pub fn unknown_ports_key(service: u32) -> u64 {
+    any_port_key(service) | 1
 }

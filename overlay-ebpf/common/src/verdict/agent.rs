@@ -49,7 +49,10 @@ where
             if port.flags & PORT_ROUTER != 0 {
                 refuse_loopback(frame, OUTER_V4_LEN)?;
             }
-            let policed = if port.is_policed() { port.vni } else { 0 };
+            // No rule knows a task that is gone, but its connections must end.
+            let is_policed =
+                port.is_policed() && !matches!(marker.reason, Some(punt::Reason::NoBackend));
+            let policed = if is_policed { port.vni } else { 0 };
             Ok(act(Verdict::Decap {
                 ifindex,
                 family: Family::V4,

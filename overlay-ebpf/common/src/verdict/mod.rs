@@ -305,7 +305,7 @@ pub enum Verdict<'t> {
         ifindex: u32,
     },
     /// It is part of a [handshake](crate::redispatch), after the punt link's headers. Turn a task's refusal into
-    /// the client's SYN, a SYN-ACK into a reset, and a SYN into its denial.
+    /// the client's SYN, a SYN-ACK into a reset, a SYN from the port into its refusal, and one for it into its denial.
     Redispatch {
         /// The port that it was for.
         ifindex: u32,

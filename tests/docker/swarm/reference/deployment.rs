@@ -193,6 +193,26 @@ impl<'a> Deployment<'a> {
         self.swarm.manager().request("GET", &path, "")
     }
 
+    /// The VIPs of the services for which Swarm wants a task, and whose latest specs have a name.
+    pub fn wanted_vips(&self, name: &str) -> Result<BTreeSet<Ipv4Addr>> {
+        let mut vips = BTreeSet::new();
+        for service in self.services()? {
+            let spec = &service["Spec"];
+            for vip in items(&service["Endpoint"]["VirtualIPs"]) {
+                let mut networks = items(&spec["TaskTemplate"]["Networks"]);
+                let network = networks.find(|network| network["Target"] == vip["NetworkID"]);
+                let mut aliases = network
+                    .into_iter()
+                    .flat_map(|network| items(&network["Aliases"]));
+                let has_name = spec["Name"] == name || aliases.any(|alias| alias == name);
+                if has_name && spec["Mode"]["Replicated"]["Replicas"] != 0 {
+                    vips.extend(address(&vip["Addr"]));
+                }
+            }
+        }
+        Ok(vips)
+    }
+
     fn services(&self) -> Result<Vec<Value>> {
         Ok(serde_json::from_str(&self.list("services")?)?)
     }

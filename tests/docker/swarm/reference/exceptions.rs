@@ -8,6 +8,8 @@ pub const STALE_VIP: &str = "stale-vip";
 /// Docker's resolver has a VIP that its service has lost. We remove it, and list the tasks with the
 /// name if they are in dnsrr mode, or if the new VIP also leads to others.
 pub const FORMER_VIP: &str = "former-vip";
+/// No ready task has a name, but Swarm wants one for a service with that name. We answer with its VIP.
+pub const WAITING_VIP: &str = "waiting-vip";
 /// Old tasks have a port that is now in another service's spec. Only that service gets connections.
 pub const MOVED_PORT: &str = "moved-port";
 /// Docker's answer depends on the container's order of networks, and on the node's order of events.
@@ -26,6 +28,13 @@ fn the_manual_has_the_same_list() {
         .collect();
     assert_eq!(
         listed,
-        [LOST_NAME, STALE_VIP, FORMER_VIP, MOVED_PORT, DOCKERS_CHOICE]
+        [
+            LOST_NAME,
+            STALE_VIP,
+            FORMER_VIP,
+            WAITING_VIP,
+            MOVED_PORT,
+            DOCKERS_CHOICE
+        ]
     );
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 
 use super::answers::{Address, Answer, Meaning, Owner, evaluate};
 use super::deployment::{Client, Deployment};
-use super::exceptions::DOCKERS_CHOICE;
+use super::exceptions::{DOCKERS_CHOICE, WAITING_VIP};
 use super::report::Comparison;
 use super::sockets::{DIRECT, USUAL};
 use super::spec::TARGETS;
@@ -89,6 +89,16 @@ impl<'a> Observer<'a> {
         if networks_differ || (verdict.is_err() && local != reference) {
             verdict = evaluate(&ours, &local, &meanings);
             self.comparison.exceptions.insert(DOCKERS_CHOICE);
+        }
+        if verdict.is_err() && meanings.iter().all(|meaning| meaning.tasks.is_empty()) {
+            let short = name.rsplit_once('.').map_or(name, |(short, _)| short);
+            let wanted = &self.ours.wanted_vips(name)? | &self.ours.wanted_vips(short)?;
+            let has_only_vips = local
+                .iter()
+                .all(|(_, owner)| matches!(owner, Owner::Vip(_)));
+            if has_only_vips && !ips.is_empty() && ips.is_subset(&wanted) {
+                verdict = Ok(vec![WAITING_VIP]);
+            }
         }
         self.comparison
             .exceptions

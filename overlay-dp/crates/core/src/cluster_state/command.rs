@@ -100,6 +100,9 @@ pub struct ServiceUpdate {
     /// The new value of [`Balancing::prefer_local`].
     #[serde(default, with = "Since::<9>")]
     pub prefer_local: Option<bool>,
+    /// The new value of [`Balancing::hold`].
+    #[serde(default, with = "Since::<12>")]
+    pub hold: Option<u8>,
 }
 
 /// A user's request for a policy.

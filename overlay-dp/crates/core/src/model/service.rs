@@ -12,6 +12,7 @@ use super::{SwarmService, Vni};
 use crate::format::Since;
 use crate::health::HealthCheck;
 use crate::policy::PortRange;
+use crate::text::parse_duration;
 
 /// A transport protocol whose ports can be published.
 #[derive(
@@ -67,6 +68,37 @@ pub struct Balancing {
     pub sticky: bool,
     /// Whether a host that has a ready task of its own uses only its own.
     pub prefer_local: bool,
+    /// For how many seconds new TCP connections wait while no task accepts them, unless that is the default.
+    #[serde(default, with = "Since::<12>")]
+    pub hold: Option<u8>,
+    /// Whether tasks that fail their check get no connections even if none passes. Only
+    /// [`Service::effective_balancing`] sets this.
+    #[serde(skip)]
+    pub is_passing_only: bool,
+}
+
+impl Balancing {
+    /// The default of [`Balancing::hold`].
+    pub const DEFAULT_HOLD: u8 = 30;
+    /// Its maximum. Linux gives up on a connection soon after that.
+    pub const MAX_HOLD: u8 = 120;
+
+    /// Parses a user's value for [`Balancing::hold`].
+    ///
+    /// # Errors
+    /// Says what is valid.
+    pub fn parse_hold(text: &str) -> Result<u8, String> {
+        let whole = parse_duration(text).filter(|time| time.subsec_nanos() == 0);
+        let seconds = whole.and_then(|time| u8::try_from(time.as_secs()).ok());
+        let most = Balancing::MAX_HOLD;
+        let seconds = seconds.filter(|seconds| *seconds <= most);
+        seconds.ok_or_else(|| format!("use whole seconds from 0 to {most}, as in 45s"))
+    }
+
+    /// See [`Balancing::hold`].
+    pub fn hold_seconds(&self) -> u8 {
+        self.hold.unwrap_or(Balancing::DEFAULT_HOLD)
+    }
 }
 
 impl fmt::Display for Balancing {
@@ -81,7 +113,11 @@ impl fmt::Display for Balancing {
         } else {
             ""
         };
-        write!(f, "by {by}{local}")
+        match self.hold {
+            None => write!(f, "by {by}{local}"),
+            Some(0) => write!(f, "by {by}{local}, never held"),
+            Some(seconds) => write!(f, "by {by}{local}, held for up to {seconds} s"),
+        }
     }
 }
 
@@ -112,6 +148,18 @@ impl Service {
         match self.vip.is_some() || self.task_vips().next().is_some() {
             true => EndpointMode::Vip,
             false => EndpointMode::Dnsrr,
+        }
+    }
+
+    /// How hosts balance its connections now. Its [`Balancing::hold`] is `None` if none are held.
+    pub fn effective_balancing(&self) -> Balancing {
+        let swarm = self.swarm.as_ref();
+        let is_wanted = swarm.is_none_or(SwarmService::wants_tasks);
+        let seconds = self.balancing.hold_seconds().min(Balancing::MAX_HOLD);
+        Balancing {
+            hold: (is_wanted && seconds > 0).then_some(seconds),
+            is_passing_only: swarm.is_some_and(|swarm| swarm.check.is_some()),
+            ..self.balancing
         }
     }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Endpoint, MacAddr, Network, ServicePort, Vni};
 use crate::cluster_state::OffsetRange;
 use crate::format::Since;
+use crate::health::HealthCheck;
 use crate::policy::labels::LabelSet;
 
 /// The label that marks such a network. Its value is `SWARM/NETWORK`, with Docker's ids.
@@ -66,10 +67,16 @@ pub struct SwarmService {
     /// Its further names, each with its network.
     #[serde(default, with = "Since::<10>")]
     pub aliases: Vec<(Vni, String)>,
+    /// A check that its tasks must pass to get connections, besides Docker's own.
+    #[serde(default, with = "Since::<12>")]
+    pub check: Option<Box<HealthCheck>>,
+    /// Whether its tasks have names before they are healthy.
+    #[serde(default, with = "Since::<12>")]
+    pub resolves_unready: bool,
 }
 
 /// The ports of an earlier version of a Swarm service, and the tasks that still run it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerPorts {
     /// The ports of that version.
     pub publish: Vec<ServicePort>,
@@ -90,6 +97,17 @@ impl SwarmService {
     pub const MAX_ADDRESSES: usize = 64;
     /// The maximum length of a service's or task's id. Swarm's have 25 characters.
     pub const MAX_ID_LEN: usize = 32;
+
+    /// Records that it is scaled to 0, as a last [former version](SwarmService::former) without ports. A field of
+    /// its own would need format 12, so that scaling a service would keep hosts from going back.
+    pub fn scale_to_zero(&mut self) {
+        self.former.push(FormerPorts::default());
+    }
+
+    /// Whether Swarm wants it to have a task.
+    pub fn wants_tasks(&self) -> bool {
+        self.former.last() != Some(&FormerPorts::default())
+    }
 
     /// Whether this may be the copy of the service with Swarm's `id`, given that it has the same name.
     pub fn matches_id(&self, id: Option<&str>) -> bool {

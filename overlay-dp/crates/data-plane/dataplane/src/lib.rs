@@ -43,6 +43,7 @@
 //! Nothing here learns from frames, or knows how endpoints are distributed. The caller supplies them.
 
 pub mod bpf;
+mod clock;
 mod datapath;
 pub mod maglev;
 #[forbid(unsafe_code)]

@@ -254,13 +254,15 @@ impl Zone {
 
     /// The containers with this name or host name. `None` if some container may have names that it hasn't announced.
     pub fn containers_named(&self, name: &str) -> Option<impl Iterator<Item = &Endpoint>> {
-        let keys = [self.named.get(&inverted(name)), self.hostnames.get(name)];
-        let found = keys
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|key| self.endpoint(key));
+        let found = self.known_as(name).map(|(_, endpoint)| endpoint);
         (self.opaque == 0).then_some(found.filter(|endpoint| !endpoint.router))
+    }
+
+    /// The endpoints that have announced this name or host name, each with its host.
+    pub fn known_as(&self, name: &str) -> impl Iterator<Item = (HostId, &Endpoint)> {
+        let keys = [self.named.get(&inverted(name)), self.hostnames.get(name)];
+        let keys = keys.into_iter().flatten().flatten();
+        keys.filter_map(|key| Some((key.0, self.endpoint(key)?)))
     }
 
     /// The service of Swarm that has, or has last had, a VIP.

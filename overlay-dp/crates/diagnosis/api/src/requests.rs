@@ -3,7 +3,8 @@
 //!
 //! `requests/routes.rs` lists every route, query parameter, field and enum value, and the agent refuses what is
 //! not listed: see [`check`]. So does the agent of the previous release. A field that it doesn't know must therefore
-//! be left out while it has its default value, with `skip_serializing_if`.
+//! be left out while it has its default value, with `skip_serializing_if`. Records can't have that, so the
+//! command removes their fields from its request.
 //!
 //! The client sends nothing to an agent that is older than [`Release::OLDEST`].
 

@@ -64,4 +64,14 @@ pub struct ServiceDetail {
     pub service: ServiceInfo,
     /// Its containers, on all hosts.
     pub tasks: Vec<ContainerInfo>,
+    /// While this host holds its new connections, how many wait. Lists of services don't have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<u64>,
+}
+
+/// Says that a service is being held, and that so many connections wait.
+pub fn describe_hold(waiting: u64) -> String {
+    format!(
+        "being held: new TCP connections wait until a task accepts them ({waiting} on this host)"
+    )
 }

@@ -3,14 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-
-const UNITS: [(&str, f64); 5] = [
-    ("ms", 0.001),
-    ("s", 1.0),
-    ("m", 60.0),
-    ("h", 3600.0),
-    ("d", 86_400.0),
-];
+use overlay_core::text::parse_duration;
 
 /// Parses seconds, or a duration as Docker writes it, such as `1h30m`. The limits have the same syntax.
 pub fn parse_within(text: &str, least: &str, most: &str) -> Result<Duration> {
@@ -28,20 +21,7 @@ pub fn parse_limit(text: &str) -> Result<Duration> {
 }
 
 fn parse(text: &str) -> Result<Duration> {
-    let seconds = text.parse().ok().or_else(|| with_units(text));
-    let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    duration.context("expected seconds, or a duration such as 500ms, 90s, 1h30m or 7d")
-}
-
-fn with_units(mut text: &str) -> Option<f64> {
-    let mut seconds = None;
-    while !text.is_empty() {
-        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, factor) = UNITS.iter().find(|(unit, _)| rest.starts_with(unit))?;
-        *seconds.get_or_insert(0.0) += number.parse::<f64>().ok()? * factor;
-        text = &rest[unit.len()..];
-    }
-    seconds
+    parse_duration(text).context("expected seconds, or a duration such as 500ms, 90s, 1h30m or 7d")
 }
 
 #[cfg(test)]

@@ -10,10 +10,12 @@ use clap::{ArgGroup, Subcommand, ValueEnum};
 use hyper::Method;
 use overlay_api::Instance;
 use overlay_api::client::{call, get, post};
-use overlay_api::services::{ServiceDetail, ServiceInfo};
+use overlay_api::services::{ServiceDetail, ServiceInfo, describe_hold};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
 use overlay_core::model::{Balancing, EndpointMode, PortSelector, ServicePort};
+use serde::Serialize;
+use serde_json::Value;
 
 use options::{CheckArgs, parse_port, parse_selector};
 use render::{one, rows, tasks};
@@ -65,6 +67,9 @@ Examples:
         /// Use only a host's own tasks while one of them is ready
         #[arg(long)]
         prefer_local: bool,
+        /// How long new TCP connections wait after the last task has gone, or 0 to refuse them [default: 30s]
+        #[arg(long, value_name = "DURATION", value_parser = Balancing::parse_hold)]
+        hold: Option<u8>,
         /// The health check
         #[command(flatten)]
         check: CheckArgs,
@@ -76,7 +81,7 @@ Examples:
     #[command(
         override_usage = "overlay-dp service update [OPTIONS] <NAME>",
         group = ArgGroup::new("change").required(true).multiple(true)
-            .args(["publish_add", "publish_rm", "no_healthcheck", "check", "sticky", "prefer_local"]).args(CheckArgs::TUNING),
+            .args(["publish_add", "publish_rm", "no_healthcheck", "check", "sticky", "prefer_local", "hold"]).args(CheckArgs::TUNING),
         after_help = "Connections stay open, except those to a published port that is removed or leads to \
     another port afterwards. All changes of one command take effect together.
 
@@ -102,6 +107,9 @@ Examples:
         /// Use only a host's own tasks while one of them is ready
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         prefer_local: Option<bool>,
+        /// How long new TCP connections wait after the last task has gone, or 0 to refuse them
+        #[arg(long, value_name = "DURATION", value_parser = Balancing::parse_hold)]
+        hold: Option<u8>,
         /// The changes to the health check
         #[command(flatten)]
         check: CheckArgs,
@@ -167,6 +175,17 @@ impl From<Mode> for EndpointMode {
     }
 }
 
+/// The body of a request. It has no `hold` unless that is set, because an agent of the previous release refuses it.
+fn request(body: &impl Serialize) -> Result<Value> {
+    let mut body = serde_json::to_value(body)?;
+    for place in ["", "/balancing"] {
+        if let Some(Value::Object(fields)) = body.pointer_mut(place) {
+            fields.retain(|name, value| name != "hold" || !value.is_null());
+        }
+    }
+    Ok(body)
+}
+
 pub(super) async fn service(
     instance: &Instance,
     json: bool,
@@ -185,6 +204,7 @@ pub(super) async fn service(
             ip,
             sticky,
             prefer_local,
+            hold,
             check,
             repeat,
         } => {
@@ -198,9 +218,13 @@ pub(super) async fn service(
                 balancing: Balancing {
                     sticky,
                     prefer_local,
+                    hold,
+                    ..Balancing::default()
                 },
             };
-            let made: ServiceInfo = repeat.create(instance, "/v1/services", &spec).await?;
+            let made: ServiceInfo = repeat
+                .create(instance, "/v1/services", &request(&spec)?)
+                .await?;
             print(json, &made, || one(&made))
         }
         ServiceCommand::Update {
@@ -209,6 +233,7 @@ pub(super) async fn service(
             publish_rm,
             sticky,
             prefer_local,
+            hold,
             check,
             no_healthcheck,
         } => {
@@ -219,9 +244,10 @@ pub(super) async fn service(
                 check: check.into(),
                 sticky,
                 prefer_local,
+                hold,
             };
             let path = format!("{}/update", path(&name));
-            let updated: ServiceInfo = post(instance, &path, &update).await?;
+            let updated: ServiceInfo = post(instance, &path, &request(&update)?).await?;
             print(json, &updated, || one(&updated))
         }
         ServiceCommand::Ls(listing) => {
@@ -229,7 +255,17 @@ pub(super) async fn service(
             listing.print(json, &all, |it| it.service.name.clone(), rows)
         }
         ServiceCommand::Ps { names, listing } => {
-            let ask = async |name: &String| Ok(detail(name).await?.tasks);
+            let ask = async |name: &String| {
+                let detail = detail(name).await?;
+                if let Some(waiting) = detail.held.filter(|_| !json) {
+                    eprintln!(
+                        "service '{}' is {}",
+                        detail.service.name,
+                        describe_hold(waiting)
+                    );
+                }
+                Ok(detail.tasks)
+            };
             let found = Batch::of(&names, ask).await.concat();
             found.print_with(json, |all| {
                 listing.print(json, all, |it| it.name.clone(), tasks)
@@ -248,6 +284,29 @@ pub(super) async fn service(
             let ask = async |name: &String| call(instance, Method::DELETE, &path(name), none).await;
             let gone: Batch<ServiceInfo> = Batch::of(&names, ask).await;
             gone.print(json, |gone| lines(gone, |service| service.name.clone()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_only_has_a_hold_that_is_set() {
+        for hold in [None, Some(0)] {
+            let update = request(&ServiceUpdate {
+                hold,
+                ..ServiceUpdate::default()
+            })
+            .unwrap();
+            let balancing = Balancing {
+                hold,
+                ..Balancing::default()
+            };
+            let create = request(&serde_json::json!({"balancing": balancing})).unwrap();
+            assert_eq!(update.get("hold").is_some(), hold.is_some());
+            assert_eq!(create["balancing"].get("hold").is_some(), hold.is_some());
         }
     }
 }

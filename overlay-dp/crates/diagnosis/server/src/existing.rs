@@ -99,6 +99,11 @@ pub(super) async fn service(ctx: &Ctx, spec: &ServiceSpec) -> Result<Option<Serv
             service.balancing.prefer_local,
             spec.balancing.prefer_local,
         )
+        .value(
+            "hold",
+            service.balancing.hold_seconds(),
+            spec.balancing.hold_seconds(),
+        )
         .set("check", check(&service.check), check(&spec.check));
     check_equal(&format!("service '{}'", spec.name), &differences)?;
     Ok(Some(service))

@@ -48,7 +48,9 @@ pub(super) fn info(ctx: &Ctx, service: Service) -> ServiceInfo {
         name: service.name,
         vni: service.vni,
         publish: service.publish,
-        check: service.check,
+        check: service
+            .check
+            .or_else(|| service.swarm.as_ref()?.check.as_deref().cloned()),
         balancing: service.balancing,
         swarm: service
             .swarm
@@ -173,6 +175,7 @@ async fn details(ctx: &Ctx, services: Vec<Service>) -> Result<Vec<ServiceDetail>
         let tasks = tasks.filter(|task| is_task(task, &service.name));
         ServiceDetail {
             tasks: tasks.cloned().collect(),
+            held: None,
             service: with_task_networks(info(ctx, service), containers.values().flatten()),
         }
     };
@@ -238,11 +241,21 @@ pub(super) async fn service(
     let mut detail = details?
         .pop()
         .ok_or_else(|| anyhow!("no service '{name}'"))?;
+    detail.held = waiting(&ctx, &own_name).await?;
     for task in &mut detail.tasks {
         task.refuses
             .extend(refusals.get(&task.name).into_iter().flatten());
     }
     Ok(Json(detail))
+}
+
+/// See [`ServiceDetail::held`].
+pub(super) async fn waiting(ctx: &Ctx, service: &str) -> Result<Option<u64>> {
+    Ok(ctx
+        .outcomes(&[service])
+        .await?
+        .pop()
+        .and_then(|outcomes| outcomes.waiting))
 }
 
 /// The ports at which a service's tasks refuse connections, by the tasks' names. Each host knows that of its

@@ -166,8 +166,18 @@ impl Router {
 
 /// The health check of an endpoint's service.
 pub fn health_check(state: &ClusterState, endpoint: &Endpoint) -> Option<HealthCheck> {
-    let service = state.service_on(endpoint.vni, endpoint.service.as_deref()?)?;
-    service.check.clone()
+    let name = endpoint.service.as_deref()?;
+    match state.network(endpoint.vni)?.is_swarm() {
+        // Swarm's services may have tasks in several networks.
+        true => state
+            .service(name)?
+            .swarm
+            .as_ref()?
+            .check
+            .as_deref()
+            .cloned(),
+        false => state.service_on(endpoint.vni, name)?.check.clone(),
+    }
 }
 
 impl Inputs<'_> {
@@ -237,9 +247,16 @@ impl Inputs<'_> {
                 other_networks.extend(applies.then_some(other));
             }
         }
+        // The check of one of Swarm's tasks begins afresh each time that Swarm takes the task for ready.
+        let may_get_ready = !endpoint.unready
+            || port.awaits_check
+            || !self
+                .state
+                .network(endpoint.vni)
+                .is_some_and(Network::has_external_readiness);
         Some(Port {
             port: port.clone(),
-            check: health_check(self.state, endpoint),
+            check: health_check(self.state, endpoint).filter(|_| may_get_ready),
             served: served.collect(),
             published,
             publish,
@@ -259,7 +276,7 @@ impl Inputs<'_> {
     pub(super) fn service(&self, name: &str) -> Option<Service> {
         let service = self.state.service(name)?;
         let network = self.state.network(service.vni);
-        let vip = |(network, offset)| Vip::at(network, offset, service.balancing);
+        let vip = |(network, offset)| Vip::at(network, offset, service.effective_balancing());
         let aliases = self.route_to(service.vni);
         let is_published = self.is_published(service);
         let mut swarm = service.swarm.clone();

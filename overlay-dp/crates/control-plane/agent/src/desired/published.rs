@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use overlay_core::backends::{BackendSet, State};
-use overlay_core::model::{Network, Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni};
+use overlay_core::model::{
+    Balancing, Network, Protocol, Service, ServicePort, SubnetAlias, TaskSpec, Vni,
+};
 use overlay_dataplane::tables::{PortTasks, PublishedAt};
 
 use super::{Backend, Inputs};
@@ -36,6 +38,7 @@ pub(super) struct PublishedPort {
 /// A service's tasks in one of the networks that its ports lead through.
 struct Tasks<'a> {
     vni: Vni,
+    balancing: Balancing,
     all: BackendSet<IpAddr>,
     specs: BTreeMap<IpAddr, Arc<TaskSpec>>,
     preferred: BTreeSet<IpAddr>,
@@ -76,19 +79,24 @@ impl Inputs<'_> {
                 .iter()
                 .filter(|(protocol, _)| *protocol == range.protocol);
             for port in range.split_at(starts.map(|(_, start)| *start)) {
-                let backends = backends_of(&networks, &port, is_removed);
+                let mut backends = backends_of(&networks, &port, is_removed);
                 let is_open = backends.iter().any(|backend| !backend.draining);
                 if !is_removed
                     || is_open && taken.iter().all(|other| other.conflict(&port).is_none())
                 {
-                    let is_sticky = service.balancing.sticky;
-                    let ready = networks
-                        .iter()
-                        .filter(|_| is_published)
-                        .flat_map(|tasks| tasks.ready(&port, is_removed, is_sticky));
+                    let mut ready = ReadyTasks::new();
+                    for tasks in networks.iter().filter(|_| is_published) {
+                        ready.extend(tasks.ready(&port, is_removed));
+                    }
+                    if let Some(tasks) = networks
+                        .first()
+                        .filter(|_| is_published && ready.is_empty())
+                    {
+                        tasks.hold(&port, &mut backends, &mut ready);
+                    }
                     published.push(PublishedPort {
                         port,
-                        ready: ready.collect(),
+                        ready,
                         bind: bind.cloned(),
                         backends,
                     });
@@ -166,12 +174,20 @@ impl Inputs<'_> {
         let vip = service
             .vip
             .or(of_swarm.filter(|offset| self.state.is_usable(vni, *offset)));
+        let (balancing, mut all) = (
+            service.effective_balancing(),
+            (self.backends)(vni, &service.name),
+        );
+        if balancing.is_passing_only {
+            all.drain_failing();
+        }
         Some(Tasks {
             vni,
+            balancing,
             addresses: service_addresses(network, vip),
             aliases: self.route_to(vni)?,
             router: self.local.router(vni),
-            all: (self.backends)(vni, &service.name),
+            all,
             specs: specs
                 .states(Protocol::Tcp)
                 .map(|(task, _)| task.clone())
@@ -203,31 +219,61 @@ impl Tasks<'_> {
     }
 
     /// The tasks that get new connections to a port.
-    fn ready(&self, port: &ServicePort, is_removed: bool, is_sticky: bool) -> ReadyTasks {
+    fn ready(&self, port: &ServicePort, is_removed: bool) -> ReadyTasks {
         let mut targets = self.targets(port, is_removed);
         let all = BTreeSet::from_iter(targets.ready().copied());
         targets.prefer(|(ip, _)| self.preferred.contains(ip));
         let preferred = BTreeSet::from_iter(targets.ready().copied());
         let mut lists = ReadyTasks::new();
-        for task @ (ip, target) in all {
-            let at = PublishedAt {
-                protocol: port.protocol,
-                host_port: port.host_port,
-                target: if port.host_ports().last == port.host_port {
-                    target
-                } else {
-                    0
-                },
-                is_ipv6: ip.is_ipv6(),
-            };
-            let list = lists.entry((self.vni, at)).or_default();
-            list.is_sticky = is_sticky;
+        for task @ (ip, _) in all {
+            let list = self.list(&mut lists, port, task);
             match preferred.contains(&task) {
                 true => list.preferred.push(ip),
                 false => list.standby.push(ip),
             }
         }
         lists
+    }
+
+    /// Makes a TCP port without ready tasks lead to an empty list, so that the programs hold its connections.
+    fn hold(&self, port: &ServicePort, backends: &mut Vec<Backend>, lists: &mut ReadyTasks) {
+        if port.protocol != Protocol::Tcp || self.balancing.hold.is_none() {
+            return;
+        }
+        for is_ipv6 in [false, true] {
+            let address = self.addresses.iter().find(|ip| ip.is_ipv6() == is_ipv6);
+            let is_routed = |ip: &&IpAddr| self.router.is_some_and(|it| it.routes_family_of(**ip));
+            if let Some(ip) = address.filter(is_routed) {
+                self.list(lists, port, (*ip, port.port));
+                backends.extend(backend(
+                    (*ip, port.port),
+                    &self.addresses,
+                    self.aliases,
+                    State::Ready,
+                ));
+            }
+        }
+    }
+
+    /// Finds or adds the list that a task with this address and target belongs to.
+    fn list<'l>(
+        &self,
+        lists: &'l mut ReadyTasks,
+        port: &ServicePort,
+        (ip, target): (IpAddr, u16),
+    ) -> &'l mut PortTasks {
+        let is_range = port.host_ports().last != port.host_port;
+        let at = PublishedAt {
+            protocol: port.protocol,
+            host_port: port.host_port,
+            target: if is_range { 0 } else { target },
+            is_ipv6: ip.is_ipv6(),
+        };
+        lists.entry((self.vni, at)).or_insert_with(|| PortTasks {
+            is_sticky: self.balancing.sticky,
+            hold: self.balancing.hold.unwrap_or(0),
+            ..PortTasks::default()
+        })
     }
 
     /// The backends of a port.

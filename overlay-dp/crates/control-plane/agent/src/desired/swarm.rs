@@ -33,7 +33,7 @@ pub(super) fn vips(
     let (mut vips, mut taken) = (SwarmVips::new(), BTreeSet::new());
     let copies = state.services().filter_map(|it| {
         let ip = *it.swarm.as_ref()?.vips.get(&vni)?;
-        Some((it.name.to_ascii_lowercase(), (ip, it.balancing)))
+        Some((it.name.to_ascii_lowercase(), (ip, it.effective_balancing())))
     });
     let copies: BTreeMap<_, _> = copies.collect();
     let announced = announced()

@@ -161,6 +161,7 @@ impl World {
             balancing: Balancing {
                 sticky: false,
                 prefer_local,
+                ..Balancing::default()
             },
             swarm: Some(swarm),
         };

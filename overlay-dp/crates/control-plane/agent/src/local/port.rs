@@ -45,6 +45,9 @@ pub struct ContainerPort {
     /// Whether Docker has yet to start the container, so that it gets no connections as a task.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
+    /// Whether it is a task that Swarm takes for ready, but that doesn't pass its service's own check.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_check: bool,
     /// Set if Docker provides the container's egress and published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<Bridge>,

@@ -54,6 +54,7 @@ pub fn port(number: u8, ifindex: u32) -> ContainerPort {
         subnet_aliases: Vec::new(),
         labels: Labels::default(),
         is_starting: false,
+        awaits_check: false,
         docker: None,
         publish: Vec::new(),
     }

@@ -321,6 +321,7 @@ impl Attacher {
             is_unidentified: spec.is_unidentified,
             labels: spec.labels.clone(),
             is_starting: sandbox.is_some() && spec.service.is_some(),
+            awaits_check: false,
         };
         port.update_stack();
         if let Some(pod) = &spec.pod {

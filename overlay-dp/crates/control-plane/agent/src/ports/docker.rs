@@ -41,6 +41,8 @@ pub struct DockerName {
 /// What Swarm says about one of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwarmTask {
+    /// It is not healthy yet, but already has its names.
+    Starting(Box<TaskSpec>),
     /// It gets new connections.
     Ready {
         /// Its VIP, unless it uses DNS round robin.
@@ -80,6 +82,9 @@ impl SwarmTask {
             }
             // A new leader of Swarm writes a service's latest ports into its running tasks, where they have no effect.
             endpoint.task_spec = endpoint.task_spec.take().or_else(|| spec.clone());
+        }
+        if let SwarmTask::Starting(spec) = self {
+            endpoint.task_spec.get_or_insert_with(|| spec.clone());
         }
         if let Some(spec) = &mut endpoint.task_spec {
             spec.is_withdrawn = *self == SwarmTask::Withdrawn;
@@ -190,8 +195,12 @@ impl Ports {
         };
         let mut port = before.clone();
         task.apply_to(&mut port.endpoint);
+        port.awaits_check =
+            task.is_ready() && before.endpoint.unready && self.has_check(&port.endpoint);
+        port.endpoint.unready |= port.awaits_check;
         if port != *before {
             let state = match task {
+                SwarmTask::Starting(_) => "starting",
                 SwarmTask::Ready { .. } => "ready",
                 SwarmTask::Draining => "draining",
                 SwarmTask::Withdrawn => "withdrawn",

@@ -25,6 +25,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Result, bail};
 use overlay_cluster::{Cluster, Event};
+use overlay_core::cluster_state::ClusterState;
 use overlay_core::model::{Endpoint, Network, Vni};
 use overlay_host::{HostEvent, Netlink};
 use tokio::sync::mpsc;
@@ -224,6 +225,13 @@ impl Ports {
         let Some(mut port) = port.filter(|port| port.endpoint.unready == ready).cloned() else {
             return;
         };
+        if self.has_external_readiness(&port.endpoint) {
+            // No check makes a task ready that Swarm has taken out of its service.
+            if ready && !port.awaits_check {
+                return;
+            }
+            port.awaits_check = !ready;
+        }
         port.endpoint.unready = !ready;
         let name = port.endpoint.name.clone();
         tracing::info!(container = %name, ready, "task health changed");
@@ -234,7 +242,9 @@ impl Ports {
 
     /// Makes a task ready if nothing checks it any more.
     pub fn reset_health(&mut self, port: &ContainerPort, datapath: &Datapath) {
-        if port.endpoint.unready && !port.is_starting && !self.is_checked(&port.endpoint) {
+        let is_waiting =
+            port.awaits_check || !(port.is_starting || self.has_external_readiness(&port.endpoint));
+        if port.endpoint.unready && is_waiting && !self.has_check(&port.endpoint) {
             self.set_ready(port.ifindex(), true, datapath);
         }
     }
@@ -427,13 +437,22 @@ impl Ports {
 
     /// Whether an endpoint has to pass its service's health check first, or wait for Swarm.
     fn is_checked(&self, endpoint: &Endpoint) -> bool {
-        self.attacher.cluster.state(|state| {
-            let has_external_readiness = state
+        self.has_external_readiness(endpoint) || self.has_check(endpoint)
+    }
+
+    /// Whether an endpoint is a task whose orchestrator says when it is ready.
+    fn has_external_readiness(&self, endpoint: &Endpoint) -> bool {
+        let is_external = |state: &ClusterState| {
+            state
                 .network(endpoint.vni)
-                .is_some_and(Network::has_external_readiness);
-            (has_external_readiness && endpoint.service.is_some())
-                || health_check(state, endpoint).is_some()
-        })
+                .is_some_and(Network::has_external_readiness)
+        };
+        endpoint.service.is_some() && self.attacher.cluster.state(is_external)
+    }
+
+    fn has_check(&self, endpoint: &Endpoint) -> bool {
+        let cluster = &self.attacher.cluster;
+        cluster.state(|state| health_check(state, endpoint).is_some())
     }
 }
 

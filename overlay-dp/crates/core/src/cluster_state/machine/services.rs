@@ -82,6 +82,7 @@ pub(super) fn set_swarm(
         .aliases
         .iter()
         .try_for_each(|(_, alias)| check_name(alias))?;
+    swarm.check.as_ref().map_or(Ok(()), |check| check.check())?;
     let id_fits = |id: &String| id.len() <= SwarmService::MAX_ID_LEN;
     let version_fits = |former: &FormerPorts| {
         former.publish.len() <= MAX_PUBLISHED
@@ -125,6 +126,8 @@ pub(super) fn update(
         balancing: Balancing {
             sticky: update.sticky.unwrap_or(old.balancing.sticky),
             prefer_local: update.prefer_local.unwrap_or(old.balancing.prefer_local),
+            hold: update.hold.or(old.balancing.hold),
+            ..old.balancing
         },
         ..old.clone()
     };

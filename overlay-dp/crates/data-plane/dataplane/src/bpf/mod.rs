@@ -24,7 +24,7 @@ mod resolver;
 mod sizes;
 mod spis;
 mod test_run;
-mod tracker;
+pub(crate) mod tracker;
 mod underlay;
 mod unwrapper;
 mod updates;

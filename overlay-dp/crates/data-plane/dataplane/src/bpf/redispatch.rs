@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 use aya::Pod;
-use aya::maps::{HashMap, IterableMap as _, MapData, MapError};
+use aya::maps::{HashMap, IterableMap as _, MapData, MapError, RingBuf};
 use overlay_common::conntrack::Key;
 use overlay_common::layout::names;
-use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey};
+use overlay_common::redispatch::hold::NOT_HELD;
+use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, UNDECIDED};
 use overlay_core::datapath::Outcomes;
 use overlay_core::model::ip_addr;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::{Bpf, tracker};
+use crate::clock::now_ms;
 
 /// For how long a task counts as refusing, unless it accepts a connection.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
@@ -53,6 +54,14 @@ impl Bpf {
             unanswered: Mutex::default(),
         })
     }
+
+    /// Opens the queue of the connections that wait for another attempt.
+    ///
+    /// # Errors
+    /// Fails if the process has too many open files.
+    pub fn waiting_connections(&self) -> Result<RingBuf<MapData>> {
+        Ok(self.object.map(names::WAITING)?.try_into()?)
+    }
 }
 
 impl Redispatch {
@@ -69,18 +78,21 @@ impl Redispatch {
         let read =
             |service: &u32| anyhow::Ok(found(self.events.get(service, 0))?.unwrap_or_default());
         let opened = services.iter().map(read).collect::<Result<Vec<_>>>()?;
-        let now = clock_gettime(ClockId::MonotonicCoarse);
-        let now_ms = (now.tv_sec * 1000 + now.tv_nsec / 1_000_000) as u32;
+        let now_ms = now_ms();
         let handshakes = entries(&self.handshakes)?;
-        let mut pending = BTreeMap::<u32, i64>::new();
+        let (mut pending, mut waiting) = (BTreeMap::<u32, i64>::new(), BTreeMap::new());
         for (_, handshake) in handshakes.iter().flatten() {
-            let age = now_ms.wrapping_sub(handshake.began_ms) as i32;
-            *pending.entry(handshake.service).or_default() += i64::from(age < PENDING_MS as i32);
+            if (now_ms.wrapping_sub(handshake.began_ms) as i32) < PENDING_MS as i32 {
+                *pending.entry(handshake.service).or_default() += 1;
+                if handshake.hold != NOT_HELD && handshake.winner == UNDECIDED {
+                    *waiting.entry(handshake.service).or_default() += 1;
+                }
+            }
         }
         let (mut all, before) = (Vec::new(), std::mem::take(&mut *last));
         for (service, opened) in services.iter().zip(opened) {
             // These are in the order of `Event`.
-            let [_, ended @ ..] = read(service)?;
+            let [_, ended @ .., held] = read(service)?;
             let [accepted, redispatched, refused, closed, denied] = ended.map(|count| count as u64);
             let known = ended.iter().sum::<i64>() + pending.get(service).unwrap_or(&0);
             let rest = u64::try_from(opened[Event::Opened as usize] - known).ok();
@@ -94,6 +106,8 @@ impl Redispatch {
                 closed,
                 denied,
                 unanswered,
+                held: held as u64,
+                waiting: waiting.get(service).copied(),
             });
         }
         Ok(all)

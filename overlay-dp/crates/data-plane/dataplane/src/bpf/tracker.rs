@@ -237,7 +237,7 @@ pub(super) fn now() -> u32 {
 }
 
 /// The packets from `client` to `server`.
-fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
+pub(crate) fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
     FlowKey {
         vni,
         protocol: protocol.into(),

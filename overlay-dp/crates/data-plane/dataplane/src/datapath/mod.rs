@@ -26,16 +26,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_common::conntrack::Key;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::Config;
 use overlay_common::monitor::Report;
 use overlay_common::policy::audit::AuditKey;
+use overlay_common::wire::PROTO_TCP;
 use overlay_core::datapath::{Hook, HookKind};
-use overlay_core::model::Endpoint;
+use overlay_core::model::{Endpoint, Vni};
+use overlay_host::sockets::Socket;
 use overlay_host::{HostEvent, PuntPair, Uplink};
 use tokio::sync::watch;
 
-use crate::bpf::{Bpf, Site};
+use crate::bpf::{Bpf, Site, tracker};
 use crate::tables::{MapContents, MapUpdate, PortOptions};
 
 pub use dns_queue::{DnsQueue, DnsReply, DnsRequest, count};
@@ -335,6 +338,26 @@ impl Datapath {
     pub fn report_drops(&mut self, time: Option<Duration>) -> Result<()> {
         self.slow.report_drops(time.is_some());
         self.bpf.report_drops(time)
+    }
+
+    /// Makes the container behind `port` send a segment on a TCP connection whose peer may be lost. If it is, that
+    /// is answered with a reset.
+    pub fn probe_connection(&self, (vni, port): (Vni, u32), socket: &Socket) {
+        if let Some(mac) = self
+            .tables
+            .read()
+            .mac_of_doubted_peer(vni, socket.peer.ip())
+        {
+            let flow = tracker::flow(vni.get(), PROTO_TCP, socket.local, socket.peer);
+            self.slow.probe(
+                Key {
+                    port,
+                    flow,
+                    ..Key::default()
+                },
+                mac,
+            );
+        }
     }
 
     /// Reads up to `limit` reports of each of them.

@@ -14,7 +14,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use aya::maps::{MapData, RingBuf};
 use crossbeam::queue::{ArrayQueue, SegQueue};
+use overlay_common::conntrack::Key;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
 use overlay_common::monitor::Report;
@@ -34,7 +36,9 @@ use super::setup::PUNT_FAR;
 use super::tables::SharedTables;
 use super::unanswered::{Asked, Unanswered};
 use crate::bpf::HeldFrames;
-use crate::slowpath::{DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
+use crate::slowpath::{
+    DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, Prompt, SlowPath,
+};
 use crate::tables::MapUpdate;
 
 /// The name of the thread.
@@ -63,6 +67,8 @@ enum Command {
     HoldQueries,
     /// See [`SlowPath::host_returned`]. The host was away for so long.
     HostReturned(Duration),
+    /// See [`Prompt::Probe`].
+    Probe(Key, Mac),
 }
 
 /// What the thread and the agent share.
@@ -112,7 +118,7 @@ impl SlowThread {
     pub fn start(
         socket: PuntSocket,
         tables: SharedTables,
-        (dns, held_frames): (Arc<DnsQueue>, HeldFrames),
+        (dns, held_frames, waiting): (Arc<DnsQueue>, HeldFrames, RingBuf<MapData>),
         flood: FloodLimit,
     ) -> Result<SlowThread> {
         let shared = Arc::new(Shared {
@@ -137,6 +143,7 @@ impl SlowThread {
         let worker = SlowWorker {
             held: Some(held),
             queries: HeldQueries::new(held_frames),
+            waiting,
             tables,
             shared: Arc::clone(&shared),
             slow: SlowPath::new(flood),
@@ -148,7 +155,7 @@ impl SlowThread {
         // Edge-triggered, so nobody has to read the eventfd. The loop checks everything before it
         // sleeps.
         let edge = EventFlags::IN | EventFlags::ET;
-        for (number, fd) in (0..).zip([socket.as_fd(), dns.wakeups()]) {
+        for (number, fd) in (0..).zip([socket.as_fd(), dns.wakeups(), worker.waiting.as_fd()]) {
             epoll::add(&epoll, fd, EventData::new_u64(number), edge)?;
         }
         let xdp = socket.xdp().map(|fd| fd.try_clone_to_owned()).transpose()?;
@@ -217,6 +224,11 @@ impl SlowThread {
         self.command(Command::HoldQueries);
     }
 
+    /// See [`Prompt::Probe`].
+    pub fn probe(&self, connection: Key, peer: Mac) {
+        self.command(Command::Probe(connection, peer));
+    }
+
     fn command(&self, command: Command) {
         self.shared.commands.push(command);
         self.shared.dns.wake();
@@ -280,6 +292,8 @@ struct SlowWorker {
     /// Is closed by [`SlowThread::begin`].
     held: Option<mpsc::Receiver<()>>,
     queries: HeldQueries,
+    /// The keys of the connections that the programs hold.
+    waiting: RingBuf<MapData>,
     tables: SharedTables,
     shared: Arc<Shared>,
     slow: SlowPath,
@@ -341,6 +355,12 @@ impl SlowWorker {
                 Command::Announce(address) => self.slow.announce(address),
                 Command::HoldQueries => self.queries.begin(),
                 Command::HostReturned(away) => self.slow.host_returned(now.saturating_sub(away)),
+                Command::Probe(key, peer) => self.slow.prompt(Prompt::Probe(peer), key, now),
+            }
+        }
+        while let Some(record) = self.waiting.next() {
+            if let Some(key) = Key::from_bytes(&record) {
+                self.slow.prompt(Prompt::Retry, key, now);
             }
         }
         let (rx, tx) = socket.split();
@@ -395,7 +415,7 @@ impl SlowWorker {
 
 fn wait(epoll: &OwnedFd, timeout: Option<Duration>) -> rustix::io::Result<()> {
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-    let mut events = [MaybeUninit::<Event>::uninit(); 2];
+    let mut events = [MaybeUninit::<Event>::uninit(); 3];
     match epoll::wait(epoll, &mut events, timeout.as_ref()) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
         Err(error) => Err(error),

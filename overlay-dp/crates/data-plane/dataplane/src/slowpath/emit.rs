@@ -3,12 +3,15 @@
 use overlay_common::checksum;
 use overlay_common::layout::VtepEntry;
 use overlay_common::outer::{Meta, OuterV4, OuterV6};
-use overlay_common::punt::{self, Kind};
+use overlay_common::punt::{self, Kind, Reason};
 use overlay_common::verdict::EcnRewrite;
 use overlay_common::wire::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, Family, Ip16, Mac};
 
 use super::Output;
 use crate::tables::Tables;
+
+/// The marker of a segment that the agent sends in place of a task that is gone.
+pub(super) const FOR_TASK: (Kind, Option<Reason>) = (Kind::ToPort, Some(Reason::NoBackend));
 
 /// Where frames go, and what their headers are made from.
 pub(super) struct Sink<'a, O> {
@@ -35,7 +38,19 @@ impl<O: Output> Sink<'_, O> {
         len: usize,
         write: impl FnOnce(&mut [u8]),
     ) {
-        let marker = punt::encode(Kind::ToPort, None, ifindex, ETH_P_IP);
+        self.write_marked((Kind::ToPort, None), ifindex, vni, len, write);
+    }
+
+    /// The same with another kind of marker.
+    pub fn write_marked(
+        &mut self,
+        (kind, reason): (Kind, Option<Reason>),
+        ifindex: u32,
+        vni: u32,
+        len: usize,
+        write: impl FnOnce(&mut [u8]),
+    ) {
+        let marker = punt::encode(kind, reason, ifindex, ETH_P_IP);
         let outer = OuterV4::punted(self.tables.config(), marker, vni);
         self.write(outer.to_bytes(length(len)), len, write);
     }

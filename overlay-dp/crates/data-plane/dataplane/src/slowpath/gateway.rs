@@ -27,7 +27,7 @@ struct ToGateway<'a> {
     message: &'a [u8],
 }
 
-/// Answers a frame to a MAC that is not in the FDB, if it is the gateway's.
+/// Answers a frame to a MAC that is not in the FDB, if it is the gateway's or an ended task's.
 pub(super) fn answer(
     from: &FromPort<'_>,
     limiter: &mut Limiter,
@@ -36,7 +36,7 @@ pub(super) fn answer(
 ) -> Result<(), DropReason> {
     let not_ours = DropReason::UnknownDestination;
     if from.dst != from.network.gateway_mac().0 {
-        return Err(not_ours);
+        return answer_for_ended(from, limiter, now, sink).ok_or(not_ours);
     }
     let packet = from.inner.get(ETH_LEN..).unwrap_or_default();
     let to = parse(from.ethertype, packet)?;
@@ -96,6 +96,34 @@ pub(super) fn answer_for_service(
         PROTO_TCP | PROTO_UDP => port_unreachable(from, &to, packet, limiter, now, sink),
         _ => Err(DropReason::UnknownDestination),
     }
+}
+
+/// Refuses a connection to the address of a task or VIP that is gone. An open one is only reset if the task was
+/// lost with its host: an endpoint is also gone for a moment when it is renamed.
+fn answer_for_ended(
+    from: &FromPort<'_>,
+    limiter: &mut Limiter,
+    now: Duration,
+    sink: &mut Sink<'_, impl Output>,
+) -> Option<()> {
+    let (packet, vni) = (from.inner.get(ETH_LEN..)?, from.port.vni);
+    let to = parse(from.ethertype, packet).ok()?;
+    let former = from.tables.former_owner(vni, &ip16(to.ends.source()));
+    let former = former.filter(|former| former.mac == from.dst)?;
+    if to.protocol == PROTO_UDP {
+        return port_unreachable(from, &to, packet, limiter, now, sink).ok();
+    } else if to.protocol != PROTO_TCP || !limiter.segment(from.ifindex, now) {
+        return None;
+    }
+    let mut room = [0; reset::FRAME_LEN];
+    match reset::refusal(from.inner, (from.port.mac, from.dst), &mut room) {
+        Some(refusal) => sink.send_to_port(from.ifindex, vni, refusal, None),
+        None if former.is_lost => {
+            reset::send(from, to.ends, reset::header_of_open(to.message)?, sink)
+        }
+        None => return None,
+    }
+    Some(())
 }
 
 fn is_fragment(ethertype: u16, packet: &[u8]) -> bool {

@@ -20,6 +20,7 @@ mod message;
 mod neighbour;
 mod pending;
 mod port;
+mod prompts;
 mod query;
 mod reset;
 mod snoop;
@@ -30,6 +31,7 @@ mod view;
 
 use core::time::Duration;
 
+use overlay_common::conntrack::Key;
 use overlay_common::counters::DropReason;
 use overlay_common::layout::NeighbourKey;
 use overlay_common::punt::{self, Kind, Reason};
@@ -45,6 +47,8 @@ use limit::Limiter;
 use overlay_core::model::ip_addr;
 use pending::{FrameSource, MissingEntry, PendingFrame, PendingFrames};
 use port::FromPort;
+pub use prompts::Prompt;
+use prompts::Prompts;
 pub use query::DnsClient;
 use snoop::Snooper;
 pub use snoop::{LEARNING, MdbEntry};
@@ -106,6 +110,7 @@ pub struct SlowPath {
     snooper: Snooper,
     holders: Holders,
     announcer: Announcer,
+    prompts: Prompts,
 }
 
 impl SlowPath {
@@ -117,6 +122,7 @@ impl SlowPath {
             snooper: Snooper::default(),
             holders: Holders::default(),
             announcer: Announcer::default(),
+            prompts: Prompts::default(),
         }
     }
 
@@ -151,6 +157,11 @@ impl SlowPath {
         self.announcer.add(address);
     }
 
+    /// Sends a prompt for the connection with this key, after a short delay.
+    pub fn prompt(&mut self, prompt: Prompt, key: Key, now: Duration) {
+        self.prompts.add(prompt, key, now);
+    }
+
     /// Another host is back that may have missed everything since this time. Repeats what has
     /// happened to floating addresses here meanwhile.
     pub fn host_returned(&mut self, since: Duration) {
@@ -159,7 +170,12 @@ impl SlowPath {
 
     /// When [`SlowPath::tick`] is due next.
     pub fn due(&self) -> Option<Duration> {
-        let all = [self.snooper.due(), self.holders.due(), self.announcer.due()];
+        let all = [
+            self.snooper.due(),
+            self.holders.due(),
+            self.announcer.due(),
+            self.prompts.due(),
+        ];
         all.into_iter().flatten().min()
     }
 
@@ -168,13 +184,14 @@ impl SlowPath {
         self.snooper.is_due(tables, now) || self.due().is_some_and(|due| due <= now)
     }
 
-    /// Sends what is due: membership queries, probes for floating addresses, and announcements.
+    /// Sends what is due: membership queries, probes for floating addresses, announcements and prompts.
     /// Removes members that haven't answered.
     pub fn tick(&mut self, tables: &Tables, now: Duration, out: &mut impl Output) {
         let mut sink = Sink { tables, out };
         self.snooper.tick(now, &mut sink);
         self.holders.tick(now, &mut sink);
         self.announcer.tick(now, &mut sink);
+        self.prompts.tick(now, &mut sink);
     }
 
     /// Which ports have joined which groups, sorted by network and group.

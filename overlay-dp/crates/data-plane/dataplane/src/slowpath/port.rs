@@ -143,7 +143,10 @@ impl<'a> FromPort<'a> {
                     }
                     _ if self.asks_from_foreign_address() => Err(DropReason::UnknownDestination),
                     Some(_) => self.flood_own_address(limiter, holders, now, sink),
-                    None => self.flood_essential(limiter, holders, now, sink),
+                    None => {
+                        self.answer_for_ended(sink)?;
+                        self.flood_essential(limiter, holders, now, sink)
+                    }
                 },
                 Reason::UnknownDestination => match announce::correct(self, limiter, now, sink) {
                     Some(inner) => {
@@ -177,6 +180,29 @@ impl<'a> FromPort<'a> {
             | Verdict::Forward { .. }
             | Verdict::Seal
             | Verdict::Open => Err(DropReason::NotPunted),
+        }
+    }
+
+    /// Answers a request for the address of a task or VIP that is gone, so that the sender's connection can be
+    /// refused. The request is still flooded, because a container may have that address as a floating one.
+    fn answer_for_ended(&self, sink: &mut Sink<'_, impl Output>) -> Result<(), DropReason> {
+        let asked = self.view.asked.filter(|_| self.is_resolving());
+        match asked.and_then(|asked| self.tables.former_owner(asked.vni(), &asked.ip())) {
+            Some(former) if self.ethertype == ETH_P_ARP => {
+                neighbour::arp_reply(self, &former.mac, sink)
+            }
+            Some(former) => neighbour::advertise(self, &former.mac, sink),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the request is for a neighbour's address, and doesn't announce or probe one for the sender itself.
+    fn is_resolving(&self) -> bool {
+        match self.inner[ETH_LEN..].first_chunk().map(Arp::new) {
+            Some(arp) if self.ethertype == ETH_P_ARP => {
+                arp.sender_ip != [0; 4] && arp.sender_ip != arp.target_ip
+            }
+            _ => self.inner.get(ETH_LEN + 8..ETH_LEN + 24) != Some(&[0; 16]),
         }
     }
 

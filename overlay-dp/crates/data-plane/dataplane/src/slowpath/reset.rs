@@ -1,19 +1,17 @@
 //! Resets TCP connections whose container is gone. TCP takes an ICMP error for temporary.
 
+use overlay_common::conntrack::tcp::{ACK, RST, SYN};
 use overlay_common::wire::{ETH_LEN, IPV6_LEN, Mac, PROTO_TCP};
 
 use super::Output;
-use super::emit::Sink;
+use super::emit::{FOR_TASK, Sink};
 use super::gateway;
-use super::message::{self, HEAD_LEN, Head, IpPair, Link, TCP_LEN};
+use super::message::{self, HEAD_LEN, Head, IpPair, TCP_LEN};
 use super::port::FromPort;
 
 /// The offsets of the header's length and of its flags.
 const DATA_OFFSET: usize = 12;
 const FLAGS: usize = 13;
-const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-const ACK: u8 = 0x10;
 
 /// The length of the longest frame with a reset.
 pub(super) const FRAME_LEN: usize = ETH_LEN + IPV6_LEN + TCP_LEN;
@@ -33,17 +31,9 @@ pub(super) fn refusal<'r>(
     let data = segment.get(usize::from(header[DATA_OFFSET] >> 4) * 4..)?;
     let [s0, s1, d0, d1, q0, q1, q2, q3, ..] = *header;
     let next = u32::from_be_bytes([q0, q1, q2, q3]).wrapping_add(data.len() as u32 + 1);
-    let head = Head {
-        protocol: PROTO_TCP,
-        tos: 0,
-        bytes: [d0, d1, s0, s1, 0, 0, 0, 0],
-    };
-    let mut reset = [0; TCP_LEN];
-    reset[HEAD_LEN..DATA_OFFSET].copy_from_slice(&next.to_be_bytes());
-    (reset[DATA_OFFSET], reset[FLAGS]) = ((TCP_LEN as u8 / 4) << 4, RST | ACK);
-    let body = &reset[HEAD_LEN..];
-    let frame = &mut room[..ends.frame_len(body)];
-    message::write(frame, macs, ends, head, body);
+    let (head, body) = answer([s0, s1, d0, d1], RST | ACK, (0, next));
+    let frame = &mut room[..ends.frame_len(&body)];
+    message::write(frame, macs, ends, head, &body);
     Some(frame)
 }
 
@@ -63,17 +53,32 @@ pub(super) fn send(
     sink: &mut Sink<'_, impl Output>,
 ) {
     let [s0, s1, d0, d1, _, _, _, _, a0, a1, a2, a3, ..] = *header;
+    let sequence = u32::from_be_bytes([a0, a1, a2, a3]);
+    let (head, body) = answer([s0, s1, d0, d1], RST, (sequence, 0));
+    sink.write_marked(
+        FOR_TASK,
+        from.ifindex,
+        from.port.vni,
+        ends.frame_len(&body),
+        |frame| {
+            message::write(frame, (from.port.mac, from.dst), ends, head, &body);
+        },
+    );
+}
+
+/// The header of a segment that answers one with these ports: its head, and the rest.
+pub(super) fn answer(
+    [s0, s1, d0, d1]: [u8; 4],
+    flags: u8,
+    (sequence, acknowledged): (u32, u32),
+) -> (Head, [u8; TCP_LEN - HEAD_LEN]) {
+    let [q0, q1, q2, q3] = sequence.to_be_bytes();
+    let [a0, a1, a2, a3] = acknowledged.to_be_bytes();
     let head = Head {
         protocol: PROTO_TCP,
         tos: 0,
-        bytes: [d0, d1, s0, s1, a0, a1, a2, a3],
+        bytes: [d0, d1, s0, s1, q0, q1, q2, q3],
     };
-    let mut reset = [0; TCP_LEN];
-    (reset[DATA_OFFSET], reset[FLAGS]) = ((TCP_LEN as u8 / 4) << 4, RST);
-    // The client's policies admit a reset from the VIP's MAC.
-    let link = Link {
-        src: from.dst,
-        ..from.link()
-    };
-    message::send(link, ends, head, &reset[HEAD_LEN..], sink);
+    let data_offset = (TCP_LEN as u8 / 4) << 4;
+    (head, [a0, a1, a2, a3, data_offset, flags, 0, 0, 0, 0, 0, 0])
 }

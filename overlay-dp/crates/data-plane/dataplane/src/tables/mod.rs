@@ -25,6 +25,7 @@
 
 mod claims;
 mod difference;
+mod ended;
 mod filters;
 mod groups;
 mod input;

@@ -16,6 +16,7 @@ use overlay_core::multicast::Group;
 use overlay_core::policy::identity;
 
 use super::claims::{Claims, Class, Owner};
+use super::ended::Ended;
 use super::input::LocalVtep;
 use super::policies::NetPolicies;
 use super::port::{Port, Ports};
@@ -51,6 +52,7 @@ pub(super) struct Net {
     pub groups: BTreeSet<(Group, Ip16)>,
     pub ports: BTreeSet<u32>,
     pub services: Services,
+    pub ended: Ended,
     pub policies: NetPolicies,
     /// The ports with a filter.
     pub policed: BTreeSet<u32>,
@@ -77,6 +79,7 @@ impl Net {
             groups: BTreeSet::new(),
             ports: BTreeSet::new(),
             services: Services::new(vni),
+            ended: Ended::default(),
             policies: NetPolicies::default(),
             policed: BTreeSet::new(),
             active: false,
@@ -175,12 +178,26 @@ impl Net {
                 self.tell_mac(old.mac, before, updates);
             }
         }
+        self.record_end(old, new);
         if let Some(vtep) = owner.vtep() {
             let (before, after) = (old.is_some(), new.is_some());
             count(&mut self.vteps, vtep, before, after);
             if matches!(owner, Owner::Static(_)) {
                 count(&mut self.statics, vtep, before, after);
             }
+        }
+    }
+
+    /// Remembers the addresses of a task or VIP that has left the FDB, and forgets those that are in use again.
+    fn record_end(&mut self, old: Option<&Record>, new: Option<&Record>) {
+        if let Some(old) = old.filter(|old| old.identity != 0 && self.fdb(old.mac).is_none()) {
+            let is_lost = old.health == Health::Unreachable || new.unwrap_or(old).is_abandoned;
+            for (ip, _) in &old.ips {
+                self.ended.insert(*ip, old.mac.0, is_lost);
+            }
+        }
+        if let Some(new) = new.filter(|new| !new.is_abandoned) {
+            new.ips.iter().for_each(|(ip, _)| self.ended.remove(ip));
         }
     }
 

@@ -12,6 +12,7 @@ use overlay_common::service::{Peer, SlotKey};
 use overlay_common::wire::Ip16;
 use overlay_core::backends::{BackendSet, Health};
 use overlay_core::model::{Balancing, MacAddr, Network, TaskSpec, Vni, ip_addr};
+use overlay_core::policy::identity;
 
 use super::claims::Owner;
 use super::net::Net;
@@ -289,6 +290,13 @@ impl Tables {
     pub fn may_use(&self, ifindex: u32, ip: &Ip16) -> bool {
         let port = self.ports.get(&ifindex);
         port.is_some_and(|port| port.floating.contains(ip))
+    }
+
+    /// The [identities](identity) of the services that have lost their last task, and whose
+    /// connections are still held.
+    pub fn held_services(&self) -> BTreeSet<u32> {
+        let names = self.nets.values().flat_map(|net| net.services.held());
+        names.map(|name| identity(name)).collect()
     }
 
     /// What [`Tables::port_tasks_set`] has set.

@@ -35,7 +35,7 @@ struct Service {
     /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
     balancing: Balancing,
-    /// The slots of each VIP that has backends.
+    /// The slots of each VIP that has backends, or whose connections are held.
     tables: BTreeMap<Ip16, Slots>,
 }
 
@@ -241,7 +241,13 @@ impl Services {
         let mut now = Slots::default();
         let before = match tasks {
             Some(tasks) => {
-                now = Slots::of_port(service, tasks);
+                let before = self.ports.get(&at).filter(|(owner, ..)| owner == service);
+                let before = before.map(|(.., slots)| slots);
+                now = Slots::of_port(service, tasks).holding(
+                    tasks.hold,
+                    self.has_external_readiness,
+                    before,
+                );
                 let port = (service.to_owned(), tasks.clone(), now.clone());
                 self.ports.insert(at, port)
             }
@@ -257,6 +263,17 @@ impl Services {
         };
         let before = before.map(|(.., slots)| slots).unwrap_or_default();
         now.updates_from(&before, self.vni, at.name())
+    }
+
+    /// The services that have lost their last task, and whose connections are still held.
+    pub fn held(&self) -> impl Iterator<Item = &String> {
+        let all = self.all.iter();
+        let of_vips =
+            all.flat_map(|(name, service)| service.tables.values().map(move |slots| (name, slots)));
+        let of_ports = self.ports.values().map(|(name, _, slots)| (name, slots));
+        of_vips
+            .chain(of_ports)
+            .filter_map(|(name, slots)| slots.is_held().then_some(name))
     }
 
     /// All slots. The iterator shares the tables, and so is cheap to create.
@@ -322,7 +339,8 @@ fn key(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// The slots of a VIP of the service `name`, if a ready backend has an address of its family.
+/// The slots of a VIP of the service `name`, if a ready backend has an address of its family or
+/// connections are held.
 fn slots(
     name: &str,
     (vip, claims): (Ip16, &Record),
@@ -347,6 +365,9 @@ fn slots(
         .candidates(has_external_readiness)
         .filter_map(peer)
         .collect();
+    if service.balancing.is_passing_only {
+        all.drain_failing();
+    }
     let ready = |all: &BackendSet<(Peer, bool)>| {
         let mut peers: Vec<Peer> = all.ready().map(|(peer, _)| *peer).collect();
         peers.dedup_by_key(|peer| peer.mac);
@@ -375,7 +396,12 @@ fn slots(
         first.port = STICKY;
     }
     let list = (&[&peers[..], &standby].concat()[..], peers.len());
-    (!peers.is_empty()).then(|| Slots::new(table, list, name, service.balancing.sticky))
+    let (hold, before) = (
+        service.balancing.hold.unwrap_or(0),
+        service.tables.get(&vip),
+    );
+    let slots = Slots::new(table, list, name, service.balancing.sticky);
+    (!peers.is_empty() || hold > 0).then(|| slots.holding(hold, has_external_readiness, before))
 }
 
 fn is_link_local(ip: &Ip16) -> bool {

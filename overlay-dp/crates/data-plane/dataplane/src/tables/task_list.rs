@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_common::redispatch::hold::{self, Hold};
 use overlay_common::redispatch::tasks::{CAPACITY, FIRST_SLOT, HEAD_SLOT, Head, name_of_port};
 use overlay_common::service::{Peer, SLOTS, SlotKey};
 use overlay_common::wire::{Family, Ip16, PROTO_TCP, PROTO_UDP, ip16};
@@ -10,7 +11,7 @@ use overlay_core::model::Protocol;
 use overlay_core::policy::identity;
 
 use super::updates::MapUpdate;
-use crate::maglev;
+use crate::{clock, maglev};
 
 /// A service's published port, or its range that begins there, in one address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +35,8 @@ pub struct PortTasks {
     pub preferred: Vec<IpAddr>,
     /// Those that only get the connections which all preferred tasks have failed.
     pub standby: Vec<IpAddr>,
+    /// For how many seconds connections are held while no task accepts them.
+    pub hold: u8,
 }
 
 /// The slots that have the same address in their keys, sorted. Clones share them.
@@ -97,6 +100,40 @@ impl Slots {
         )
     }
 
+    /// Makes the programs hold connections. `before` are the slots that these replace.
+    pub fn holding(
+        mut self,
+        seconds: u8,
+        begins_with_refusal: bool,
+        before: Option<&Slots>,
+    ) -> Slots {
+        let before = before.and_then(|slots| slots.get(HEAD_SLOT));
+        if let Some((_, head)) = Arc::make_mut(&mut self.0)
+            .last_mut()
+            .filter(|_| seconds > 0)
+        {
+            let lost_ms = match before {
+                Some(before) if hold::is_empty(head) && !hold::is_empty(before) => clock::now_ms(),
+                Some(before) => Hold::read(before).lost_ms,
+                None => 0,
+            };
+            Hold {
+                seconds,
+                begins_with_refusal,
+                lost_ms,
+            }
+            .write(head);
+        }
+        self
+    }
+
+    /// Whether the list has lost its last task, and its connections are still held.
+    pub fn is_held(&self) -> bool {
+        let empty = self.get(HEAD_SLOT).filter(|head| hold::is_empty(head));
+        let hold = empty.map(Hold::read);
+        hold.is_some_and(|hold| hold.covers(hold.lost_ms, clock::now_ms()))
+    }
+
     pub fn get(&self, slot: u32) -> Option<&Peer> {
         let index = self.0.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
         Some(&self.0[index].1)
@@ -126,7 +163,7 @@ impl Slots {
             });
         }
         // A new VIP's first slots must get room in a full map. Otherwise the list is the more urgent part.
-        let sets = match before.0.is_empty() {
+        let sets = match before.get(FIRST_SLOT).is_none() {
             true => [table, list],
             false => [list, table],
         };

@@ -8,6 +8,7 @@ use overlay_common::layout::{
     Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use overlay_common::policy::{Filter, RuleKey, Rules};
+use overlay_common::redispatch::hold::{ACCEPTING, Hold};
 use overlay_common::redispatch::tasks::{FIRST_SLOT, HEAD_SLOT, Head};
 use overlay_common::redispatch::{Answer, Event, Handshake, Handshakes, Mark, UNDECIDED};
 use overlay_common::service::{self, SlotKey, Slots};
@@ -61,6 +62,16 @@ pub struct Maps {
     turn: RefCell<u32>,
     /// The connections that were counted as opened, and have no outcome.
     pending: RefCell<u32>,
+}
+
+impl Maps {
+    /// Empty maps. The clock has left 0, which stands for no time at all.
+    pub fn starting() -> Maps {
+        Maps {
+            now_ms: 1,
+            ..Maps::default()
+        }
+    }
 }
 
 impl Hash for Maps {
@@ -130,6 +141,17 @@ impl Service {
                 .collect(),
             vip: FdbEntry::service().identified(WEB),
         }
+    }
+
+    /// Makes the host hold connections that all tasks refuse, for longer than any history.
+    pub fn holding(mut self) -> Service {
+        let hold = Hold {
+            seconds: 120,
+            begins_with_refusal: true,
+            lost_ms: 0,
+        };
+        self.heads.iter_mut().for_each(|head| hold.write(head));
+        self
     }
 
     pub fn tasks(&self) -> std::ops::Range<u8> {
@@ -261,6 +283,10 @@ impl Handshakes for Host<'_> {
         self.maps.handshake.take();
     }
 
+    fn outage(&self, _: u64) -> Option<u32> {
+        Some(ACCEPTING)
+    }
+
     fn take_turn(&self, _: u64, _: u32) -> u32 {
         self.maps.turn.replace_with(|turn| *turn + 1)
     }
@@ -268,6 +294,7 @@ impl Handshakes for Host<'_> {
     fn count_event(&self, _: u32, event: Event) {
         self.maps.pending.replace_with(|pending| match event {
             Event::Opened => *pending + 1,
+            Event::Held => *pending,
             _ => pending
                 .checked_sub(1)
                 .expect("a connection has two outcomes"),

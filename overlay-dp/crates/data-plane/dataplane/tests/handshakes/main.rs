@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use overlay_common::conntrack::tcp::{ACK, RST, SYN};
 use overlay_common::conntrack::timeout::TRANSIENT;
+use overlay_common::redispatch::hold::WAITING;
 use overlay_common::redispatch::{Answer, UNDECIDED};
 
 use host::{CLIENT, Host, Maps, Segment, Service, Tuple, digest};
@@ -261,7 +262,15 @@ impl World {
         }
         let is_first = self.budget.reconnections == whole.reconnections;
         if is_quiet && is_first && self.maps.ended.is_none() {
-            assert_ne!(self.client, Client::Opening, "the client gets no answer");
+            let is_held = self
+                .maps
+                .handshake
+                .borrow()
+                .is_some_and(|it| it.hold == WAITING);
+            assert!(
+                self.client != Client::Opening || is_held,
+                "the client gets no answer"
+            );
         }
         let Client::Established(server) = self.client else {
             return;
@@ -344,7 +353,7 @@ fn explore(service: &Service, budget: Budget) -> usize {
         }
     }
     let world = World {
-        maps: Maps::default(),
+        maps: Maps::starting(),
         budget,
         client: Client::Opening,
         sequence: 100,
@@ -427,4 +436,37 @@ fn the_client_uses_its_port_again() {
             ..Budget::default()
         },
     );
+}
+
+/// The agent's attempts are the same to the host as retransmissions.
+#[test]
+fn connections_are_held_and_resumed() {
+    let budget = Budget {
+        retransmissions: 2,
+        duplicates: 1,
+        removals: 1,
+        ..Budget::default()
+    };
+    for is_published in [false, true] {
+        let service = |is_holding| {
+            let service = Service::new(1, CLIENT, is_published, false);
+            if is_holding {
+                service.holding()
+            } else {
+                service
+            }
+        };
+        assert_ne!(
+            explore(&service(true), budget),
+            explore(&service(false), budget)
+        );
+        let budget = Budget {
+            duplicates: 0,
+            ..budget
+        };
+        explore(
+            &Service::new(2, CLIENT, is_published, false).holding(),
+            budget,
+        );
+    }
 }

@@ -19,7 +19,8 @@ impl ServiceName<'_> {
     /// guess then. `seed` is random, and orders the addresses.
     pub fn correct(&self, dockers: Option<&[u8]>, seed: u64) -> Option<Vec<u8>> {
         let Some(response) = dockers else {
-            return Some(self.encode(&self.only_reading()?.ready, seed));
+            let ready = self.only_reading().map(|reading| &reading.ready);
+            return Some(self.encode(ready.or_else(|| self.waiting())?, seed));
         };
         if !self.is_for_ipv4() || is_truncated(response) {
             return Some(response.to_vec());
@@ -45,6 +46,8 @@ impl ServiceName<'_> {
                 .iter()
                 .filter(|ip| !reading.is_behind(**ip, &listed));
             ips.extend(missing);
+        } else if ips.is_empty() && !listed.is_empty() {
+            ips.extend(self.waiting().into_iter().flatten());
         }
         Some(if ips == listed {
             response.to_vec()

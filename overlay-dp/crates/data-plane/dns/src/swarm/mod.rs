@@ -29,6 +29,10 @@ const ADDITIONAL_COUNT: usize = 11;
 pub(crate) struct SwarmNames {
     /// The services by network and by the aliases in their latest specs, all in lower case.
     aliases: BTreeMap<(Vni, String), BTreeSet<String>>,
+    /// The VIPs of the services for which Swarm wants a task, by the service's name in lower case.
+    vips: BTreeMap<String, BTreeMap<Vni, IpAddr>>,
+    /// The services whose tasks have names before they are healthy, likewise.
+    resolving_unready: BTreeSet<String>,
     /// The hosts whose agents are down. Docker knows better which of their tasks still run.
     pub down_hosts: BTreeSet<HostId>,
 }
@@ -54,6 +58,9 @@ struct Reading<'a> {
     ready: BTreeSet<IpAddr>,
     /// All addresses that Docker may list for the tasks that have it, and that Swarm has not withdrawn.
     owned: BTreeSet<IpAddr>,
+    /// What the name stands for while Docker lacks it and no task is ready: the VIPs of services that wait for a task,
+    /// or a task that has names before it is healthy.
+    waiting: BTreeSet<IpAddr>,
     /// The VIPs that Swarm has taken from these tasks.
     replaced: BTreeSet<IpAddr>,
     /// Whether all these tasks are ready, have an agent, and share their VIP with no other task. Docker then has `ready` too.
@@ -102,6 +109,15 @@ impl Names {
         for key in after.iter().flat_map(|copy| &copy.aliases).map(key) {
             aliases.entry(key).or_default().insert(service.clone());
         }
+        match after.filter(|copy| copy.wants_tasks()) {
+            Some(copy) => self.swarm.vips.insert(service.clone(), copy.vips.clone()),
+            None => self.swarm.vips.remove(&service),
+        };
+        if after.is_some_and(|copy| copy.resolves_unready) {
+            self.swarm.resolving_unready.insert(service.clone());
+        } else {
+            self.swarm.resolving_unready.remove(&service);
+        }
         for (vni, vip) in after.iter().flat_map(|copy| &copy.vips) {
             self.set_vip_owner(*vni, *vip, service.clone());
         }
@@ -117,6 +133,24 @@ impl SwarmNames {
             .into_iter()
             .flatten();
         aliased.map(String::as_str).chain([name])
+    }
+
+    /// See [`Reading::waiting`]. A service's own name takes precedence over other services' aliases.
+    fn waiting_addresses(&self, zone: &Zone, vni: Vni, name: &str) -> BTreeSet<IpAddr> {
+        let vip_of = |service: &str| self.vips.get(service)?.get(&vni).copied();
+        if let Some(vip) = vip_of(name) {
+            return [vip].into();
+        }
+        let tasks = zone.known_as(name).filter(|(host, task)| {
+            let service = task.service.as_deref().unwrap_or_default();
+            self.resolving_unready
+                .contains(&service.to_ascii_lowercase())
+                && !self.down_hosts.contains(host)
+                && Health::of(task) == Health::Failing
+        });
+        let own = tasks.filter_map(|(_, task)| task.ips.first().copied());
+        own.chain(self.services_called(vni, name).filter_map(vip_of))
+            .collect()
     }
 }
 
@@ -161,11 +195,21 @@ impl<'a> ServiceName<'a> {
         self.names.serial()
     }
 
-    /// Whether a task has the name.
+    /// Whether a task has the name, or a service that waits for one.
     pub fn exists(&self) -> bool {
         self.readings
             .iter()
-            .any(|reading| !reading.owned.is_empty())
+            .any(|reading| !reading.owned.is_empty() || !reading.waiting.is_empty())
+    }
+
+    /// See [`Reading::waiting`].
+    fn waiting(&self) -> Option<&BTreeSet<IpAddr>> {
+        let has_ready = self
+            .readings
+            .iter()
+            .any(|reading| !reading.ready.is_empty());
+        let mut all = self.readings.iter().map(|reading| &reading.waiting);
+        all.find(|waiting| !has_ready && !waiting.is_empty())
     }
 
     /// The name of the container with an address, unless Swarm has withdrawn it.
@@ -184,7 +228,8 @@ impl<'a> ServiceName<'a> {
     /// The response if nothing else on the client's networks of Swarm could have the name. `seed` is random, and
     /// orders the addresses.
     pub fn respond_alone(&self, seed: u64) -> Option<Vec<u8>> {
-        Some(self.encode(&self.unique_reading()?.ready, seed))
+        let ready = self.unique_reading().map(|reading| &reading.ready);
+        Some(self.encode(ready.or_else(|| self.waiting())?, seed))
     }
 
     /// The addresses that Docker would respond with, if the client has no other networks and the tasks prove them.
@@ -266,7 +311,10 @@ impl<'a> Reading<'a> {
                 replaced.extend(first_vip.filter(|first| vip.is_some_and(|vip| vip != *first)));
                 let is_ready = !task.unready && !names.swarm.down_hosts.contains(&host);
                 is_settled &= is_ready && !vip.is_some_and(|vip| mixed.contains(&vip));
-                if is_ready {
+                let is_listed = name != full
+                    && names.swarm.resolving_unready.contains(&service)
+                    && !names.swarm.down_hosts.contains(&host);
+                if is_ready || is_listed {
                     ready.extend(vip.filter(|vip| !mixed.contains(vip)).or(own));
                 }
             }
@@ -278,13 +326,14 @@ impl<'a> Reading<'a> {
             is_qualified,
             ready,
             owned,
+            waiting: names.swarm.waiting_addresses(zone, vni, full),
             replaced,
             is_settled,
         }
     }
 }
 
-/// A service's tasks that have been ready, and that Swarm has not withdrawn.
+/// A service's tasks that have been ready or have announced their names, and that Swarm has not withdrawn.
 fn tasks_in_service<'a>(
     zone: &'a Zone,
     service: &str,

@@ -266,3 +266,61 @@ fn a_restarted_agent_learns_an_old_vip_from_its_withdrawn_task() {
     let names = swarm(&[old, task("web", 103, 120, &[])]);
     assert_eq!(corrected(&names, "web", &[110, 120]), [120]);
 }
+
+#[test]
+fn a_service_keeps_its_name_while_swarm_wants_a_task() {
+    let mut names = swarm(&[]);
+    let mut copy = SwarmService {
+        vips: [(vni(1), ip(110))].into(),
+        aliases: vec![(vni(1), "db".to_owned())],
+        ..SwarmService::default()
+    };
+    names.swarm_service_set("Blue", None, Some(&copy));
+    for name in ["blue", "blue.back", "db"] {
+        assert_eq!(corrected(&names, name, &[]), [110], "{name}");
+        assert_eq!(
+            respond(&names, name, |service, _| service.respond_alone(0)),
+            [110]
+        );
+    }
+    assert!(corrected(&names, "tasks.blue", &[]).is_empty());
+    assert_eq!(
+        corrected(&names, "db", &[150]),
+        [150],
+        "a container has the alias"
+    );
+    names.endpoint_up(A, &task("green", 211, 210, &["db"]));
+    assert_eq!(
+        corrected(&names, "db", &[]),
+        [210],
+        "an alias prefers ready tasks"
+    );
+    let before = copy.clone();
+    copy.scale_to_zero();
+    names.swarm_service_set("Blue", Some(&before), Some(&copy));
+    assert!(corrected(&names, "blue", &[]).is_empty());
+}
+
+#[test]
+fn a_label_gives_starting_tasks_their_names() {
+    let mut starting = Endpoint {
+        unready: true,
+        swarm_vip: None,
+        ..task("etcd", 112, 110, &[])
+    };
+    starting.task_spec.as_mut().unwrap().hostname = Some("e2".to_owned());
+    let mut names = swarm(&[task("etcd", 111, 110, &[]), starting]);
+    for resolves_unready in [true, false] {
+        let copy = SwarmService {
+            resolves_unready,
+            ..SwarmService::default()
+        };
+        names.swarm_service_set("etcd", None, Some(&copy));
+        let own = Vec::from_iter(resolves_unready.then_some(112));
+        for name in ["e2", "e2.back", "etcd.112"] {
+            assert_eq!(corrected(&names, name, &[]), own, "{name}");
+        }
+        assert_eq!(corrected(&names, "tasks.etcd", &[111])[1..], own);
+        assert_eq!(corrected(&names, "etcd", &[]), [110]);
+    }
+}

@@ -83,7 +83,7 @@ pub(super) const ROUTES: &[Route] = &[
          publish publish.host_port publish.port publish.protocol publish.protocol=tcp
          publish.protocol=udp publish.count
          check check.probe check.probe=tcp check.probe=http check.interval_ms check.timeout_ms
-         check.retries balancing balancing.sticky balancing.prefer_local ?if_not_exists",
+         check.retries balancing balancing.sticky balancing.prefer_local balancing.hold ?if_not_exists",
     ),
     route("GET /v1/services/{name}", ""),
     route("DELETE /v1/services/{name}", ""),
@@ -94,7 +94,7 @@ pub(super) const ROUTES: &[Route] = &[
          publish_add publish_add.host_port publish_add.port publish_add.count
          publish_add.protocol publish_add.protocol=tcp publish_add.protocol=udp no_check
          check check.probe check.probe=tcp check.probe=http check.interval_ms check.timeout_ms
-         check.retries sticky prefer_local",
+         check.retries sticky prefer_local hold",
     ),
     // Policies
     route("GET /v1/policies", ""),

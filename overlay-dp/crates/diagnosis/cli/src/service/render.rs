@@ -97,7 +97,7 @@ fn ready(tasks: &[ContainerInfo]) -> String {
 pub fn rows(services: &[ServiceDetail]) -> String {
     table(
         ["NAME", "NETWORK", "MODE", "VIP", "TASKS", "PUBLISHED"],
-        services.iter().map(|ServiceDetail { service, tasks }| {
+        services.iter().map(|ServiceDetail { service, tasks, .. }| {
             [
                 service.name.clone(),
                 networks(service),

@@ -173,8 +173,8 @@ pub fn about(reason: &str) -> &'static str {
              loopback address: see 'overlay-dp verify' on this host"
         }
         "late-answer" => {
-            "the connection has gone to another task, and isn't affected: if this is frequent, \
-             check the load of the task that answered late"
+            "the connection is held, or has gone to another task: if this is frequent, see \
+             'overlay-dp service ps', and check the load of the task that answered late"
         }
         "crypt-overload" => {
             "the flow sends more than a crypt worker handles, or no agent runs: give the agent more \

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use overlay_agent::ContainerPort;
 use overlay_api::trace::Step;
 use overlay_core::model::{HostId, Network, Vni, is_same_name};
+use overlay_core::text::first_few;
 use overlay_dns::stub::{self, Lookup};
 use overlay_host::Netlink;
 use overlay_host::container_files::ContainerRoot;
@@ -329,7 +330,7 @@ impl Query<'_> {
             step.cause(format!("{sender} can't resolve {name}"))
                 .advice("use a service's name, and see 'overlay-dp verify --all-hosts'")
         } else {
-            step
+            explain_starting(self.ctx, step, tasks)
         }
     }
 
@@ -437,11 +438,19 @@ impl Query<'_> {
             "{name} does not resolve on {networks}{}",
             resolve::withdrawn(ctx)
         );
+        let mut step = self.step(says).cause(cause).advice(advice);
+        if !is_outside && owner.is_none_or(|(_, vnis)| vnis.iter().any(is_own)) {
+            // A starting task has not announced its host name, so any of them may have this one.
+            let networks = Vec::from_iter(ports.iter().map(|(network, _)| network.clone()));
+            let mut tasks = resolve::endpoints(ctx, &networks).await;
+            tasks.retain(|task| owner.is_none_or(|(owner, _)| task.endpoint.is_task_of(owner)));
+            step = explain_starting(ctx, step, &tasks);
+        }
         Ok(Resolution {
             addresses: Vec::new(),
             step: Some(Step {
                 good: false,
-                ..self.step(says).cause(cause).advice(advice)
+                ..step
             }),
             service: owner
                 .map(|(owner, _)| owner.clone())
@@ -494,4 +503,23 @@ pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
         all.push(format!("and {more} more"));
     }
     all.join(", ")
+}
+
+/// Adds those of Swarm's tasks to a step that have no names yet, because they have never been healthy.
+fn explain_starting(ctx: &Ctx, step: Step, tasks: &[LocatedEndpoint]) -> Step {
+    let is_swarm = |vni| {
+        ctx.cluster
+            .state(|state| state.network(vni).is_some_and(Network::is_swarm))
+    };
+    let all = tasks.iter().map(|task| &task.endpoint);
+    let starting =
+        all.filter(|task| task.unready && task.task_spec.is_none() && is_swarm(task.vni));
+    let names = first_few(starting.map(|task| &task.name), ", ");
+    if names.is_empty() {
+        return step;
+    }
+    step.detail(format!(
+        "starting tasks ({names}) have no names until they are healthy, unless their service has the label \
+         overlay-dp.resolve-unready=true"
+    ))
 }

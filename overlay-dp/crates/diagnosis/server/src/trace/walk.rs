@@ -10,6 +10,7 @@ use overlay_agent::{
     ContainerPort, Encapsulation, ProgramOutcome, TableOutcome, TestRun, TestRunResult,
 };
 use overlay_api::VtepInfo;
+use overlay_api::services::describe_hold;
 use overlay_api::trace::{Protocol, Step, TraceRequest};
 use overlay_core::model::{Endpoint, MacAddr, Network};
 
@@ -18,7 +19,7 @@ use super::packet::{self, Ends};
 use super::resolve;
 use super::{Arrival, Flow, PATIENCE, advice, both, drop_reason, program_step, underlay};
 use crate::ctx::Ctx;
-use crate::peers;
+use crate::{peers, services};
 
 /// Traces a packet that this host forwards to a container, from its router on.
 pub async fn forward(
@@ -355,6 +356,14 @@ impl<'a> Walk<'a> {
             step.good = false;
             step.says = "the service has no task to send it to".to_owned();
             step.advice = Some("'overlay-dp service inspect' lists its tasks".to_owned());
+            let mut vips = self.ctx.vips().await?.into_iter();
+            let vip = vips.find(|vip| vip.vni == self.network.vni && vip.ips.contains(&self.dst));
+            if let Some(vip) = vip.filter(|_| self.ask.protocol == Protocol::Tcp)
+                && let Some(waiting) = services::waiting(self.ctx, &vip.service).await?
+            {
+                step.details
+                    .push(format!("it is {}", describe_hold(waiting)));
+            }
             return Ok(());
         };
         let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;

@@ -31,6 +31,9 @@ pub struct HostHealth {
     findings: Vec<Finding>,
     /// The connections that it has balanced, by service: the accepted and the failed ones.
     connections: BTreeMap<String, [u64; 2]>,
+    /// The services that it holds, each with the number of connections that wait.
+    #[serde(default)]
+    held: BTreeMap<String, u64>,
     /// On a manager of Swarm, the tasks that it wants, by service.
     wanted: BTreeMap<String, usize>,
 }
@@ -66,8 +69,12 @@ pub async fn of_this_host(ctx: &Ctx, requester: HostId) -> Result<HostHealth> {
     let (findings, tasks) = tokio::join!(findings::collect(ctx, depth), ctx.task_counts());
     let services = services::known(ctx);
     let names = Vec::from_iter(services.iter().map(|service| service.name.as_str()));
-    let outcomes = ctx.outcomes(&names).await?.into_iter();
-    let counts = outcomes.map(|all| {
+    let outcomes = ctx.outcomes(&names).await?;
+    let held = names.iter().zip(&outcomes);
+    let held = held
+        .filter_map(|(name, all)| Some(((*name).to_owned(), all.waiting?)))
+        .collect();
+    let counts = outcomes.iter().map(|all| {
         [
             all.accepted + all.redispatched,
             all.refused + all.unanswered,
@@ -81,6 +88,7 @@ pub async fn of_this_host(ctx: &Ctx, requester: HostId) -> Result<HostHealth> {
             .as_millis()
             .try_into()?,
         findings: findings?,
+        held,
         connections: connections
             .filter(|(_, counts)| *counts != [0; 2])
             .collect(),

@@ -80,7 +80,9 @@ function assess(service, tasks) {
   // The first response has no rates yet.
   const refuses = (finding) => finding.code === 'service-refuses' && finding.subject === 'service ' + service.name;
   const isFailing = connectionRates ? failed > FAILING_SHARE * (accepted + failed) : (health ?? []).some((host) => host.findings.some(refuses));
-  return { service, ready, replicas, accepted, failed, isFailing, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
+  const holds = (health ?? []).filter((host) => Object.hasOwn(host.held, service.name));
+  const held = holds.length ? ', held (' + holds.reduce((sum, host) => sum + host.held[service.name], 0) + ' waiting)' : '';
+  return { service, ready, replicas, held, accepted, failed, isFailing, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
 }
 
 function showServices(overview) {
@@ -92,10 +94,10 @@ function showServices(overview) {
   const tasks = new Map(grouped(overview.containers.filter((task) => task.service), (task) => task.vni + '/' + task.service.toLowerCase()));
   const tasksOf = (service) => tasks.get(service.vni + '/' + service.name.toLowerCase()) ?? [];
   const perSecond = (rate) => (connectionRates ? rate.toFixed(rate < 10 ? 1 : 0) : '-');
-  const serviceRow = ({ service, ready, wanted, replicas, accepted, failed, isFailing, state }) => {
+  const serviceRow = ({ service, ready, wanted, replicas, held, accepted, failed, isFailing, state }) => {
     const hosts = [...new Set(ready.map((task) => task.host_name))].sort(byName);
     return row([
-      make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', ready.length + '/' + wanted, replicas),
+      make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', ready.length + '/' + wanted + held, replicas),
       number(perSecond(accepted)), number(perSecond(failed), isFailing ? 'bad' : ''),
       hosts.length > 3 ? hosts.length + ' hosts' : hosts.join(' '), service.publish.map(port).join(' '), service.vips.join(' '),
       networks(service).join(' '), service.swarm ? 'Swarm, ingress ' + service.swarm.ingress : 'overlay-dp']);

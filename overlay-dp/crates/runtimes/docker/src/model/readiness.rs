@@ -103,6 +103,18 @@ pub fn decide(
             None,
         );
     }
+    if *state == State::Enforced
+        && task.is_healthy == Some(false)
+        && !task.has_failed
+        && endpoint
+            .service_copy(cluster)
+            .is_some_and(|copy| copy.resolves_unready)
+        && let Some(SwarmTask::Ready {
+            spec: Some(spec), ..
+        }) = announcement(endpoint, cluster)
+    {
+        return (State::Enforced, Some(SwarmTask::Starting(spec)));
+    }
     // An earlier agent's announcement holds until Docker contradicts it.
     let earlier = || {
         task.announced

@@ -14,6 +14,12 @@ pub const BIND: &str = "overlay-dp.bind";
 pub const STICKY: &str = "overlay-dp.sticky";
 /// Prefers the tasks on the client's host.
 pub const PREFER_LOCAL: &str = "overlay-dp.prefer-local";
+/// For how long new connections wait while a service has no task that accepts them.
+pub const HOLD: &str = "overlay-dp.hold";
+/// A check that tasks must pass to get connections, and that doesn't stop them if they fail.
+pub const CHECK: &str = "overlay-dp.check";
+/// Gives tasks their names before they are healthy.
+pub const RESOLVE_UNREADY: &str = "overlay-dp.resolve-unready";
 
 /// Parses the key of a [`BIND`] label. The inner `None` stands for all published ports.
 pub fn bound_port(key: &str) -> Option<Option<u16>> {
@@ -25,7 +31,7 @@ pub fn bound_port(key: &str) -> Option<Option<u16>> {
 
 /// Whether a label only has an effect on a service, and not on its containers.
 pub fn is_service_label(key: &str) -> bool {
-    [BIND, STICKY, PREFER_LOCAL]
+    [BIND, STICKY, PREFER_LOCAL, HOLD, CHECK, RESOLVE_UNREADY]
         .iter()
         .any(|ours| key.starts_with(ours))
 }

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 pub use identity::{SERVICE_LABEL, STACK_LABEL};
 pub use labels::{
-    BIND, PREFER_LOCAL, STICKY, bound_port, is_service_label, unenforced_policies, unknown_label,
+    BIND, CHECK, HOLD, PREFER_LOCAL, RESOLVE_UNREADY, STICKY, bound_port, is_service_label,
+    unenforced_policies, unknown_label,
 };
 pub use watch::{cluster_view, follow_docker};
 

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use overlay_api::findings::{Code, Finding};
 use overlay_core::cluster_state::{ClusterState, MAX_PUBLISHED};
+use overlay_core::health::{HealthCheck, Probe};
 use overlay_core::model::{
     self, Balancing, FormerPorts, Ingress, Network, Service, ServicePort, Vni,
 };
@@ -17,7 +18,10 @@ use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 use super::networks::find;
 use super::swarm_finding;
 use crate::client::{ServiceTask, SwarmService};
-use crate::observer::{BIND, PREFER_LOCAL, STACK_LABEL, STICKY, bound_port, is_service_label};
+use crate::observer::{
+    BIND, CHECK, HOLD, PREFER_LOCAL, RESOLVE_UNREADY, STACK_LABEL, STICKY, bound_port,
+    is_service_label,
+};
 use crate::options::parse_bool;
 use crate::port_ranges::{join_ranges, single_port};
 pub use verify::differences;
@@ -38,6 +42,8 @@ pub struct ServiceCopy {
 #[derive(Default)]
 struct Labels {
     balancing: Balancing,
+    check: Option<HealthCheck>,
+    resolves_unready: bool,
     /// By published port; `None` stands for all others.
     bind: BTreeMap<Option<u16>, Vec<IpNetwork>>,
 }
@@ -94,7 +100,12 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         .min_by_key(rank);
     let mut is_unsettled = false;
     let service = chosen.map(|network| {
-        let Labels { balancing, bind } = parse_labels(&spec.labels, &mut faults);
+        let Labels {
+            balancing,
+            check,
+            resolves_unready,
+            bind,
+        } = parse_labels(&spec.labels, &mut faults);
         let mut ports = ingress_ports(theirs, &mut warnings);
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
@@ -148,7 +159,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             publish: removed.iter().map(|(port, _)| *port).collect(),
             tasks: BTreeMap::new(),
         }));
-        let swarm = model::SwarmService {
+        let mut swarm = model::SwarmService {
             vips: vips(state, theirs),
             bind: removed
                 .into_iter()
@@ -160,7 +171,12 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             former,
             former_network,
             aliases: aliases(state, theirs),
+            check: check.map(Box::new),
+            resolves_unready,
         };
+        if spec.replicas() == Some(0) {
+            swarm.scale_to_zero();
+        }
         Service {
             name: spec.name.clone(),
             vni: network.vni,
@@ -321,7 +337,16 @@ fn parse_labels(labels: &BTreeMap<String, String>, faults: &mut Vec<String>) -> 
         match (key.as_str(), parse_bool(value), bound_port(key)) {
             (STICKY, Some(is), _) => parsed.balancing.sticky = is,
             (PREFER_LOCAL, Some(is), _) => parsed.balancing.prefer_local = is,
-            (STICKY | PREFER_LOCAL, None, _) => refuse("use true or false"),
+            (RESOLVE_UNREADY, Some(is), _) => parsed.resolves_unready = is,
+            (STICKY | PREFER_LOCAL | RESOLVE_UNREADY, None, _) => refuse("use true or false"),
+            (HOLD, ..) => match Balancing::parse_hold(value) {
+                Ok(seconds) => parsed.balancing.hold = Some(seconds),
+                Err(remedy) => refuse(&remedy),
+            },
+            (CHECK, ..) => match value.parse() {
+                Ok(probe) => parsed.check = Some(failover_check(probe)),
+                Err(_) => refuse("use tcp:PORT or http:PORT/PATH"),
+            },
             (.., Some(port)) => {
                 let addresses = parse_addresses(value).unwrap_or_else(|| {
                     refuse(
@@ -333,12 +358,22 @@ fn parse_labels(labels: &BTreeMap<String, String>, faults: &mut Vec<String>) -> 
                 parsed.bind.insert(port, addresses);
             }
             _ => refuse(&format!(
-                "the key is unknown; use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL} or \
-                 overlay-dp.policy.NAME"
+                "the key is unknown; use {BIND}, {BIND}.PORT, {STICKY}, {PREFER_LOCAL}, {HOLD}, \
+                 {CHECK}, {RESOLVE_UNREADY} or overlay-dp.policy.NAME"
             )),
         }
     }
     parsed
+}
+
+/// The check of a [`CHECK`] label. It is frequent, because a demoted primary gets connections until it has failed.
+fn failover_check(probe: Probe) -> HealthCheck {
+    HealthCheck {
+        probe,
+        interval_ms: 1000,
+        timeout_ms: 3000,
+        retries: 2,
+    }
 }
 
 /// As with `docker run -p`, 0.0.0.0 and :: stand for all addresses of their family.

@@ -9,9 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use overlay_core::model::HostId;
 use overlay_dataplane::SharedTables;
+use overlay_host::sockets;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::AgentHandle;
+use crate::local::{Lookup, open_netns};
 use crate::peer::{self, AgentRequest};
 
 /// How often the managers are asked. Swarm itself waits at least 15 s for a node.
@@ -53,6 +56,9 @@ impl AgentHandle {
             if let Err(error) = self.abandon_tasks(&tables).await {
                 tracing::debug!("can't learn which of Swarm's nodes are down: {error:#}");
             }
+            if let Err(error) = self.probe_connections(&tables).await {
+                tracing::warn!("can't end the connections of lost tasks: {error:#}");
+            }
         }
     }
 
@@ -73,6 +79,35 @@ impl AgentHandle {
                 tracing::warn!(%vtep, "Swarm has given up on a node: its tasks' connections end");
                 self.call(move |agent| agent.parts.datapath.abandon_tasks(vtep))
                     .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the connections to lost tasks reset, even if the surviving end is silent. Probes may get lost, so this
+    /// has an effect several times in a row.
+    async fn probe_connections(&self, tables: &SharedTables) -> Result<()> {
+        let networks = tables.read().networks_with_losses();
+        for vni in networks {
+            let ports = self.call(move |agent| {
+                let ports = agent.parts.ports.state().find(&Lookup::Containers(vni));
+                Vec::from_iter(ports.map(|port| (port.ifindex(), port.netns.clone())))
+            });
+            for (ifindex, netns) in ports.await? {
+                let list = move || anyhow::Ok(open_netns(&netns)?.run(sockets::tcp_connections)??);
+                // The container may have ended meanwhile.
+                let Ok(open) = spawn_blocking(list).await? else {
+                    continue;
+                };
+                self.call(move |agent| {
+                    for socket in &open {
+                        agent
+                            .parts
+                            .datapath
+                            .probe_connection((vni, ifindex), socket);
+                    }
+                })
+                .await?;
             }
         }
         Ok(())

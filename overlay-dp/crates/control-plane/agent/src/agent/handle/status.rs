@@ -85,9 +85,19 @@ impl AgentHandle {
     /// The outcomes of the new connections that this host has balanced, for each of these services.
     pub async fn outcomes(&self, services: &[&str]) -> Result<Vec<Outcomes>> {
         let services = Vec::from_iter(services.iter().copied().map(identity));
-        let records = self.call(|agent| Arc::clone(&agent.parts.services.redispatch));
-        let records = records.await?;
-        spawn_blocking(move || records.outcomes(&services)).await?
+        let read = self.call(|Agent { parts, .. }| {
+            let held = parts.datapath.tables().read().held_services();
+            (Arc::clone(&parts.services.redispatch), held)
+        });
+        let (records, held) = read.await?;
+        spawn_blocking(move || {
+            let mut all = records.outcomes(&services)?;
+            for (outcomes, service) in all.iter_mut().zip(&services) {
+                outcomes.waiting = outcomes.waiting.or(held.contains(service).then_some(0));
+            }
+            Ok(all)
+        })
+        .await?
     }
 
     /// The tasks of a service that have lately refused this host's clients, by name, each with its port.

@@ -48,6 +48,11 @@ impl All {
             .filter(|((_, counts), outcomes)| {
                 counts.is_some() || **outcomes != Outcomes::default()
             });
+        let rows = balanced
+            .clone()
+            .map(|((service, _), outcomes)| ([("service", service.name.as_str())], outcomes.held));
+        let help = "New TCP connections that this host has held until a task of the service accepted them, or its time was over";
+        to.counters("service_held_connections", help, rows)?;
         let rows = balanced.flat_map(|((service, _), outcomes)| {
             [
                 ("accepted", outcomes.accepted),

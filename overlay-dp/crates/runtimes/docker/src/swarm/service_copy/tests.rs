@@ -110,6 +110,28 @@ fn ranges_end_where_their_ports_differ() {
 }
 
 #[test]
+fn only_labels_need_the_latest_format() {
+    let managers = managers();
+    let copy = |labels, replicas: usize| {
+        let mut theirs = web("front", "80:80", labels);
+        theirs.spec.mode.replicated.get_or_insert_default().replicas = Some(replicas);
+        derive(managers.state(), &theirs, &[]).service.unwrap()
+    };
+    for (replicas, hold) in [(1, Some(30)), (0, None)] {
+        let service = copy(Value::Null, replicas);
+        assert_eq!(service.effective_balancing().hold, hold);
+        assert!(overlay_core::format::needed(&service).number() < 12);
+    }
+    for (value, hold) in [("1m30s", Some(90)), ("0", None)] {
+        let service = copy(json!({HOLD: value}), 1);
+        assert_eq!(service.effective_balancing().hold, hold);
+    }
+    let service = copy(json!({CHECK: "http:8008/primary"}), 1);
+    assert!(service.effective_balancing().is_passing_only);
+    assert_eq!(overlay_core::format::needed(&service).number(), 12);
+}
+
+#[test]
 fn a_label_without_effect_is_a_fault() {
     let managers = managers();
     for (network, key, value, words, is_closed) in [
@@ -124,6 +146,16 @@ fn a_label_without_effect_is_a_fault() {
         ),
         ("front", "overlay-dp.bind.81", "::", "no such port", false),
         ("front", "overlay-dp.binds", "::", "unknown", false),
+        ("front", "overlay-dp.hold", "3m", "0 to 120", false),
+        ("front", "overlay-dp.hold", "500ms", "whole seconds", false),
+        ("front", "overlay-dp.check", "8008", "tcp:PORT", false),
+        (
+            "front",
+            "overlay-dp.resolve-unready",
+            "y",
+            "true or false",
+            false,
+        ),
         (
             "front",
             "overlay-dp.sticky",
