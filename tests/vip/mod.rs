@@ -11,6 +11,7 @@
 mod balancing;
 mod crowded;
 mod datagrams;
+mod hold;
 mod redispatch;
 mod source_ports;
 

@@ -22,6 +22,7 @@ mod reachability;
 mod reference;
 mod release;
 mod services;
+mod single_replica;
 mod stack;
 
 use anyhow::{Context as _, Result, ensure};

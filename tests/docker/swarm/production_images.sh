@@ -30,7 +30,7 @@ http {
 }
 END
 image nginx 'nginx curl sh' -c 'CMD ["nginx", "-e", "stderr", "-c", "/etc/nginx.conf"]' -c 'STOPSIGNAL SIGQUIT'
-image redis 'redis-server redis-cli timeout' -c 'CMD ["redis-server", "--protected-mode", "no"]'
+image redis 'redis-server redis-cli timeout sh sleep touch' -c 'CMD ["redis-server", "--protected-mode", "no"]'
 # The shell brings the dynamic loader, which ldd doesn't list for Traefik.
 image traefik:v3.7 'traefik sh' -c 'ENTRYPOINT ["traefik"]'
 

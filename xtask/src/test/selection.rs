@@ -72,6 +72,7 @@ pub const SLOW: &[&str] = &[
     "docker::swarm::plain_migration::",
     "docker::swarm::reachability::",
     "docker::swarm::reference::names_",
+    "docker::swarm::single_replica::",
     "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
     "docker::swarm::the_swarm_tutorial_with_",
     "firewall::predictions_for_port_mappings_agree_with_the_kernel",
