@@ -63,6 +63,17 @@ impl Hold {
 
 /// Decides whether `scratch.handshake`, which no task accepts, is held. If so, the caller must store it.
 #[inline(always)]
+pub fn try_hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
+    let was_held = scratch.handshake.hold != NOT_HELD;
+    let is_held = tables.hold(scratch);
+    if is_held && !was_held {
+        tables.count_event(scratch.handshake.service, Event::Held);
+    }
+    is_held
+}
+
+/// The part of [`try_hold`] that calls no further function, for which Linux 6.1's stack has no room.
+#[inline(always)]
 pub fn hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
     let Some(head) = find_head(tables, scratch) else {
         return false;
@@ -77,12 +88,9 @@ pub fn hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
     if !hold.covers(since, now.wrapping_add(handshake.interval_ms << 1)) {
         return false;
     }
-    if handshake.hold == NOT_HELD {
-        let outage = u64::from(handshake.service) << 32 | u64::from(since);
-        if tables.take_turn(outage, 0) >= CAPACITY {
-            return false;
-        }
-        tables.count_event(handshake.service, Event::Held);
+    let outage = u64::from(handshake.service) << 32 | u64::from(since);
+    if handshake.hold == NOT_HELD && tables.take_turn(outage, 0) >= CAPACITY {
+        return false;
     }
     (handshake.hold, handshake.began_ms) = (WAITING, now);
     tables.retry_later(&scratch.key);
@@ -131,7 +139,7 @@ pub fn resume<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
 pub fn hold_or_refuse<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> Syn {
     let was_held = scratch.handshake.hold != NOT_HELD;
     let service = service::identity(tables, scratch, mark);
-    let is_held = tables.hold(scratch);
+    let is_held = try_hold(tables, scratch);
     if is_held {
         let handshake = &mut scratch.handshake;
         (handshake.sequence, handshake.data_len) = (scratch.packet.tcp_sequence(), 0);

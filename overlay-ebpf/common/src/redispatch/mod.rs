@@ -312,7 +312,7 @@ fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
         let handshake = &mut scratch.handshake;
         scratch.target.set(&handshake.task);
         handshake.data_len = handshake.data_len.max(scratch.packet.tcp_data_len());
-    } else if scratch.handshake.data_len == 0 && tables.hold(scratch) {
+    } else if scratch.handshake.data_len == 0 && hold::try_hold(tables, scratch) {
         tables.update_handshake(scratch);
         return Syn::Late;
     } else {
@@ -435,7 +435,9 @@ fn go_on<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Option<Answer> {
         offer(tables, scratch);
         scratch.handshake.repetitions = scratch.handshake.repetitions.wrapping_sub(1);
         answer = Answer::Redispatch;
-    } else if scratch.handshake.silent.iter().all(|task| *task == 0) && !tables.hold(scratch) {
+    } else if scratch.handshake.silent.iter().all(|task| *task == 0)
+        && !hold::try_hold(tables, scratch)
+    {
         return None;
     }
     let is_undecided = tables.update_handshake(scratch);
