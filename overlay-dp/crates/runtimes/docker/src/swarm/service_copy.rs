@@ -42,7 +42,7 @@ pub struct ServiceCopy {
 #[derive(Default)]
 struct Labels {
     balancing: Balancing,
-    check: Option<HealthCheck>,
+    check: Option<Box<HealthCheck>>,
     resolves_unready: bool,
     /// By published port; `None` stands for all others.
     bind: BTreeMap<Option<u16>, Vec<IpNetwork>>,
@@ -106,6 +106,17 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             resolves_unready,
             bind,
         } = parse_labels(&spec.labels, &mut faults);
+        // A mistake in the label must not send connections to a standby.
+        let last_check = stored.and_then(|stored| stored.swarm.as_ref()?.check.clone());
+        let check = check.or(last_check.filter(|_| spec.labels.contains_key(CHECK)));
+        let is_dnsrr = spec.endpoint_spec.iter().any(|spec| spec.mode == "dnsrr");
+        for label in [HOLD, CHECK] {
+            if is_dnsrr && spec.labels.contains_key(label) {
+                faults.push(format!(
+                    "has the label {label}, which only affects a VIP: use the endpoint mode vip"
+                ));
+            }
+        }
         let mut ports = ingress_ports(theirs, &mut warnings);
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
@@ -171,7 +182,7 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             former,
             former_network,
             aliases: aliases(state, theirs),
-            check: check.map(Box::new),
+            check,
             resolves_unready,
         };
         if spec.replicas() == Some(0) {
@@ -344,7 +355,7 @@ fn parse_labels(labels: &BTreeMap<String, String>, faults: &mut Vec<String>) -> 
                 Err(remedy) => refuse(&remedy),
             },
             (CHECK, ..) => match value.parse() {
-                Ok(probe) => parsed.check = Some(failover_check(probe)),
+                Ok(probe) => parsed.check = Some(failover_check(probe).into()),
                 Err(_) => refuse("use tcp:PORT or http:PORT/PATH"),
             },
             (.., Some(port)) => {

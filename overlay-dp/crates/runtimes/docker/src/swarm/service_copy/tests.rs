@@ -132,6 +132,22 @@ fn only_labels_need_the_latest_format() {
 }
 
 #[test]
+fn a_check_outlasts_a_mistake_in_its_label_and_needs_a_vip() {
+    let mut managers = managers();
+    let theirs = |check| web("front", "", json!({CHECK: check}));
+    let good = derive(managers.state(), &theirs("tcp:1"), &[]).service;
+    let set = Command::SwarmServiceSet(good.clone().unwrap(), Default::default());
+    managers.apply(9, &set).unwrap();
+    assert_eq!(derive(managers.state(), &theirs("tcp1"), &[]).service, good);
+    let without = derive(managers.state(), &web("front", "", Value::Null), &[]);
+    assert!(without.service.unwrap().swarm.unwrap().check.is_none());
+    let mut dnsrr = theirs("tcp:1");
+    dnsrr.spec.endpoint_spec.as_mut().unwrap().mode = "dnsrr".to_owned();
+    let problems = derive(managers.state(), &dnsrr, &[]).problems;
+    assert!(matches!(&problems[..], [fault] if fault.problem.contains("only affects a VIP")));
+}
+
+#[test]
 fn a_label_without_effect_is_a_fault() {
     let managers = managers();
     for (network, key, value, words, is_closed) in [
