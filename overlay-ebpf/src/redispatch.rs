@@ -11,7 +11,7 @@ use overlay_common::capture::Place;
 use overlay_common::conntrack::{Kind, Scratch, tcp};
 use overlay_common::counters::{DropReason, Stat};
 use overlay_common::layout::PortEntry;
-use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE};
+use overlay_common::redispatch::{Handshakes as _, TRACED_SEQUENCE, UNDECIDED};
 use overlay_common::source_port::Socket;
 use overlay_common::verdict::{Tables, Verdict, resend_then};
 use overlay_common::wire::{
@@ -195,11 +195,11 @@ extern "C" fn ovl_redispatch(ctx: *mut __sk_buff, vni: u32, port: u32) -> Turned
             return reply(packet, scratch, tcp::RST, (parsed.tcp_acknowledgement(), 0));
         }
         scratch.select_reversed(port, Kind::SERVICE);
-        let Some(handshake) = handshakes::get(&scratch.key) else {
+        // SAFETY: an element's memory outlives the program's run, and any bytes are a valid handshake.
+        let handshake = handshakes::get(&scratch.key).map(|handshake| unsafe { &mut *handshake });
+        let Some(handshake) = handshake.filter(|handshake| handshake.winner == UNDECIDED) else {
             return Ok(Turned::Late);
         };
-        // SAFETY: an element's memory outlives the program's run, and any bytes are a valid handshake.
-        let handshake = unsafe { &mut *handshake };
         // However long the frame was on its way, it must not count as a retransmission.
         handshake.sent_ms = Maps.now_ms();
         segment::answer_with(packet, &scratch.packet, &handshake.syn.0)?;

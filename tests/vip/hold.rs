@@ -3,7 +3,7 @@
 //! c1 on host1 and c2 on host2 take turns as the only task. c3 on host3 and c4 on host1 are clients.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
@@ -109,6 +109,11 @@ impl Bed<'_> {
         let host = self.lab.host(3);
         let trace = host.overlay_any("trace c3 web --port 80")?;
         ensure!(trace.stdout.contains("being held"), "{trace:?}");
+        let from_outside = format!(
+            "trace {} {} --port 8080 --no-connect",
+            self.outside.ip, host.ip
+        );
+        host.trace_fails(&from_outside, "held")?;
 
         self.add_task()?;
         wait_until("the successor has refused", SOON, || {
@@ -151,15 +156,27 @@ impl Bed<'_> {
             Ok(socket)
         };
         let client = &self.clients[0].ns;
+        set_retransmissions(client, false)?;
         let waiting: Vec<Socket> = client.within(|| (0..CAPACITY).map(connect).collect())?;
         self.wait_for_waiting(waiting.len())?;
         Attempt::start((client.clone(), to)).ends_with(Err(ErrorKind::ConnectionRefused))?;
         self.add_task()?;
-        let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
-        wait_until("all are connected", 2 * SOON, || {
-            waiting.iter().all(|socket| socket.peer_addr().is_ok())
-        })?;
-        server.close()
+        // Those that find the backlog full are tried again.
+        let listen = || Ok(TcpListener::bind(("0.0.0.0", 80))?);
+        let listener = Socket::from(self.task.ns.within(listen)?);
+        listener.listen(100)?;
+        let connected = || {
+            waiting
+                .iter()
+                .filter(|socket| socket.peer_addr().is_ok())
+                .count()
+        };
+        wait_until("the backlog is full", SOON, || connected() >= 100)?;
+        sleep(Duration::from_millis(500));
+        ensure!(connected() < waiting.len());
+        listener.listen(2 * i32::try_from(CAPACITY)?)?;
+        wait_until("all are connected", SOON, || connected() == waiting.len())?;
+        set_retransmissions(&self.clients[0].ns, true)
     }
 
     /// The limit runs from the loss of the task, and a successor that doesn't listen doesn't renew it.
@@ -171,14 +188,15 @@ impl Bed<'_> {
         for attempt in attempts {
             attempt.ends_with(Err(ErrorKind::ConnectionRefused))?;
         }
-        let held = self.waiting()?;
-        ensure!(held.unwrap_or(0) == 0, "{held:?}");
         self.add_task()?;
-        self.remove_task()?;
-        for (from, to) in self.paths() {
-            refuses_at(&from, to)?;
+        self.task.detach(self.lab.host(self.number))?;
+        self.lab.verify_clean(SOON)?;
+        for path in self.paths() {
+            let began = Instant::now();
+            Attempt::start(path).ends_with(Err(ErrorKind::ConnectionRefused))?;
+            ensure!(began.elapsed() < Duration::from_secs(5), "it is held again");
         }
-        ensure!(self.waiting()?.unwrap_or(0) == 0);
+        ensure!(self.waiting()?.is_none(), "it is shown as held");
         self.add_task()?;
         let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
         self.wait_until_served()?;

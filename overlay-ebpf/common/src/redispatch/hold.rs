@@ -16,6 +16,8 @@ use crate::wire::{put_word, word, zero_ip};
 
 /// The number of connections that a host holds during one outage of a port. Further ones are refused.
 pub const CAPACITY: u32 = 1024;
+/// How often the agent repeats a held SYN that a task ignores. All come at once, which overflows a short backlog.
+pub const REPETITIONS: u16 = 50;
 /// Stands for the beginning of an outage while there is none.
 pub const ACCEPTING: u32 = 0;
 
@@ -131,6 +133,7 @@ pub fn resume<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
     let handshake = &mut scratch.handshake;
     handshake.interval_ms = tables.now_ms().wrapping_sub(handshake.began_ms);
     handshake.hold = RESUMED;
+    tables.retry_later(&scratch.key);
     Syn::First
 }
 

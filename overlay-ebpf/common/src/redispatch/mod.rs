@@ -298,6 +298,9 @@ fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
     let is_patient = now.wrapping_sub(handshake.began_ms) < STICKY_PATIENCE_MS
         && Head::find(tables, vni, &handshake.list).is_some_and(|head| head.is_sticky);
     handshake.repetitions = handshake.repetitions.wrapping_add(1);
+    if handshake.hold == hold::RESUMED && handshake.repetitions < hold::REPETITIONS {
+        tables.retry_later(&scratch.key);
+    }
     let gives_up = !is_there || (is_overdue && !is_patient && tables.may_redispatch());
     let mut is_moved = false;
     if gives_up && handshake.data_len == 0 {

@@ -9,7 +9,7 @@ use aya::Pod;
 use aya::maps::{HashMap, IterableMap as _, MapData, MapError, RingBuf};
 use overlay_common::conntrack::Key;
 use overlay_common::layout::names;
-use overlay_common::redispatch::hold::NOT_HELD;
+use overlay_common::redispatch::hold::{ACCEPTING, Hold, NOT_HELD};
 use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, UNDECIDED};
 use overlay_core::datapath::Outcomes;
 use overlay_core::model::ip_addr;
@@ -28,6 +28,7 @@ pub struct Redispatch {
     handshakes: HashMap<MapData, Key, Handshake>,
     events: HashMap<MapData, u32, [i64; Event::COUNT]>,
     refusals: HashMap<MapData, RefusalKey, u32>,
+    outages: HashMap<MapData, u64, u32>,
     /// The last count of each service's unanswered connections. The next one may miss a few.
     unanswered: Mutex<BTreeMap<u32, u64>>,
 }
@@ -51,6 +52,7 @@ impl Bpf {
             handshakes: self.object.map(names::HANDSHAKES)?.try_into()?,
             events: self.object.map(names::OUTCOMES)?.try_into()?,
             refusals: self.object.map(names::REFUSALS)?.try_into()?,
+            outages: self.object.map(names::OUTAGES)?.try_into()?,
             unanswered: Mutex::default(),
         })
     }
@@ -65,7 +67,8 @@ impl Bpf {
 }
 
 impl Redispatch {
-    /// The outcomes of the new connections to the services with these identities.
+    /// The outcomes of the new connections to the services with these identities. `held` are
+    /// [those without a task](crate::tables::Tables::held_services).
     ///
     /// No program runs when a connection stays unanswered. So those are the connections that were opened,
     /// and have neither another outcome nor a recent handshake. These are read in the order in which a
@@ -73,7 +76,11 @@ impl Redispatch {
     ///
     /// # Errors
     /// Fails if the kernel refuses.
-    pub fn outcomes(&self, services: &[u32]) -> Result<Vec<Outcomes>> {
+    pub fn outcomes(
+        &self,
+        services: &[u32],
+        mut held: BTreeMap<u32, Hold>,
+    ) -> Result<Vec<Outcomes>> {
         let mut last = self.unanswered.lock();
         let read =
             |service: &u32| anyhow::Ok(found(self.events.get(service, 0))?.unwrap_or_default());
@@ -89,10 +96,17 @@ impl Redispatch {
                 }
             }
         }
+        if !held.is_empty() {
+            // A service that keeps crashing has lost a task recently, but its outage is older.
+            for (key, since) in entries(&self.outages)?.into_iter().flatten() {
+                let is_over = |hold: &Hold| since != ACCEPTING && !hold.covers(since, now_ms);
+                held.retain(|service, hold| u64::from(*service) != key >> 32 || !is_over(hold));
+            }
+        }
         let (mut all, before) = (Vec::new(), std::mem::take(&mut *last));
         for (service, opened) in services.iter().zip(opened) {
             // These are in the order of `Event`.
-            let [_, ended @ .., held] = read(service)?;
+            let [_, ended @ .., were_held] = read(service)?;
             let [accepted, redispatched, refused, closed, denied] = ended.map(|count| count as u64);
             let known = ended.iter().sum::<i64>() + pending.get(service).unwrap_or(&0);
             let rest = u64::try_from(opened[Event::Opened as usize] - known).ok();
@@ -106,8 +120,8 @@ impl Redispatch {
                 closed,
                 denied,
                 unanswered,
-                held: held as u64,
-                waiting: waiting.get(service).copied(),
+                held: were_held as u64,
+                waiting: waiting.remove(service).or(held.get(service).map(|_| 0)),
             });
         }
         Ok(all)

@@ -14,9 +14,9 @@ use super::limit::Limiter;
 use super::port::FromPort;
 
 /// Limit for the frames per tick, so that they don't fill the punt link's queue.
-const BATCH: usize = 64;
+pub(super) const BATCH: usize = 64;
 /// Time between two batches.
-const BATCH_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Announcer {

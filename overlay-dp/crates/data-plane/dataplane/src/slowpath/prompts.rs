@@ -9,16 +9,13 @@ use overlay_common::punt::Kind;
 use overlay_common::wire::{Family, Mac, unmap_v4};
 
 use super::Output;
+use super::announce::{BATCH, BATCH_INTERVAL};
 use super::emit::{FOR_TASK, Sink};
 use super::message::{self, IpPair};
 use super::reset;
 
 /// How long a held connection waits for its next attempt.
 const DELAY: Duration = Duration::from_millis(200);
-/// Limit for the frames per tick, so that they don't fill the punt link's queue.
-const BATCH: usize = 64;
-/// Time between two batches.
-const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What is sent for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! Read access to the tables: for users, for a restarted agent, and for the slow path.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use overlay_common::esp;
 use overlay_common::layout::{
     Config, FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NetworkEntry, PortEntry, VtepEntry,
 };
+use overlay_common::redispatch::hold::Hold;
 use overlay_common::service::{Peer, SlotKey};
 use overlay_common::wire::Ip16;
 use overlay_core::backends::{BackendSet, Health};
 use overlay_core::model::{Balancing, MacAddr, Network, TaskSpec, Vni, ip_addr};
-use overlay_core::policy::identity;
 
 use super::claims::Owner;
 use super::net::Net;
@@ -292,11 +292,10 @@ impl Tables {
         port.is_some_and(|port| port.floating.contains(ip))
     }
 
-    /// The [identities](identity) of the services that have lost their last task, and whose
-    /// connections are still held.
-    pub fn held_services(&self) -> BTreeSet<u32> {
-        let names = self.nets.values().flat_map(|net| net.services.held());
-        names.map(|name| identity(name)).collect()
+    /// The services that have lost their last task within their time for holding, by identity.
+    pub fn held_services(&self) -> BTreeMap<u32, Hold> {
+        let nets = self.nets.values();
+        nets.flat_map(|net| net.services.held()).collect()
     }
 
     /// What [`Tables::port_tasks_set`] has set.

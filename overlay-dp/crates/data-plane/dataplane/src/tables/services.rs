@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use overlay_common::redispatch::hold::Hold;
 use overlay_common::service::{Peer, RESERVED_SLOTS, SLOTS, STICKY, SlotKey};
 use overlay_common::wire::{Family, Ip16, UNSPECIFIED, ip16};
 use overlay_core::backends::{BackendSet, Health};
 use overlay_core::model::{Balancing, MacAddr, TaskSpec, Vni};
+use overlay_core::policy::identity;
 
 use super::claims::Owner;
 use super::record::Record;
@@ -265,15 +267,14 @@ impl Services {
         now.updates_from(&before, self.vni, at.name())
     }
 
-    /// The services that have lost their last task, and whose connections are still held.
-    pub fn held(&self) -> impl Iterator<Item = &String> {
+    /// See [`Tables::held_services`](super::Tables::held_services).
+    pub fn held(&self) -> impl Iterator<Item = (u32, Hold)> {
         let all = self.all.iter();
         let of_vips =
             all.flat_map(|(name, service)| service.tables.values().map(move |slots| (name, slots)));
         let of_ports = self.ports.values().map(|(name, _, slots)| (name, slots));
-        of_vips
-            .chain(of_ports)
-            .filter_map(|(name, slots)| slots.is_held().then_some(name))
+        let all = of_vips.chain(of_ports);
+        all.filter_map(|(name, slots)| Some((identity(name), slots.held()?)))
     }
 
     /// All slots. The iterator shares the tables, and so is cheap to create.

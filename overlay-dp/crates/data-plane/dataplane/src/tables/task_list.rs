@@ -127,11 +127,11 @@ impl Slots {
         self
     }
 
-    /// Whether the list has lost its last task, and its connections are still held.
-    pub fn is_held(&self) -> bool {
+    /// How connections are held, if the list has lately lost its last task.
+    pub fn held(&self) -> Option<Hold> {
         let empty = self.get(HEAD_SLOT).filter(|head| hold::is_empty(head));
         let hold = empty.map(Hold::read);
-        hold.is_some_and(|hold| hold.covers(hold.lost_ms, clock::now_ms()))
+        hold.filter(|hold| hold.covers(hold.lost_ms, clock::now_ms()))
     }
 
     pub fn get(&self, slot: u32) -> Option<&Peer> {

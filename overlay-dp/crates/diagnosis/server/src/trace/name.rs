@@ -302,7 +302,12 @@ impl Query<'_> {
             let step = step.cause(format!("{name} stands for several services on the sender's networks ({}), and it gets {chosen}", list(rivals)));
             return step.advice("unless that is intended, use the full name of one");
         }
-        if owners.is_empty() || is_foreign || receivers.iter().any(is_owner) {
+        let is_owners_vip = self.ctx.cluster.state(|state| {
+            let services = owners.keys().filter_map(|owner| state.service(owner));
+            let mut vips = services.flat_map(|service| service.task_vips());
+            receivers.is_empty() && vips.any(|(_, vip)| vip == addresses[0])
+        });
+        if owners.is_empty() || is_owners_vip || is_foreign || receivers.iter().any(is_owner) {
             return step;
         }
         let actual = services

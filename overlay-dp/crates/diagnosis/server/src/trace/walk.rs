@@ -346,6 +346,14 @@ impl<'a> Walk<'a> {
             step.says = "the agent answers pings to a service's own address".to_owned();
             return Ok(());
         }
+        let mut vips = self.ctx.vips().await?.into_iter();
+        let vip = vips.find(|vip| vip.vni == self.network.vni && vip.ips.contains(&self.dst));
+        if let Some(vip) = vip.filter(|_| self.ask.protocol == Protocol::Tcp)
+            && let Some(waiting) = services::waiting(self.ctx, &vip.service).await?
+        {
+            let hold = describe_hold(waiting);
+            step.details.push(format!("the service is {hold}"));
+        }
         let chosen = match &result.programs {
             Ok(ProgramOutcome::Sent(frame) | ProgramOutcome::ToSeal(frame)) => {
                 packet::destinations(frame)
@@ -356,14 +364,6 @@ impl<'a> Walk<'a> {
             step.good = false;
             step.says = "the service has no task to send it to".to_owned();
             step.advice = Some("'overlay-dp service inspect' lists its tasks".to_owned());
-            let mut vips = self.ctx.vips().await?.into_iter();
-            let vip = vips.find(|vip| vip.vni == self.network.vni && vip.ips.contains(&self.dst));
-            if let Some(vip) = vip.filter(|_| self.ask.protocol == Protocol::Tcp)
-                && let Some(waiting) = services::waiting(self.ctx, &vip.service).await?
-            {
-                step.details
-                    .push(format!("it is {}", describe_hold(waiting)));
-            }
             return Ok(());
         };
         let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;

@@ -90,14 +90,7 @@ impl AgentHandle {
             (Arc::clone(&parts.services.redispatch), held)
         });
         let (records, held) = read.await?;
-        spawn_blocking(move || {
-            let mut all = records.outcomes(&services)?;
-            for (outcomes, service) in all.iter_mut().zip(&services) {
-                outcomes.waiting = outcomes.waiting.or(held.contains(service).then_some(0));
-            }
-            Ok(all)
-        })
-        .await?
+        spawn_blocking(move || records.outcomes(&services, held)).await?
     }
 
     /// The tasks of a service that have lately refused this host's clients, by name, each with its port.

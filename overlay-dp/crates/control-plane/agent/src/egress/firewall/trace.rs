@@ -243,6 +243,13 @@ pub async fn enter(
             "'overlay-dp service ps' lists the tasks, and 'overlay-dp verify' what this host lacks",
         );
     };
+    if ip == via && options.is_some_and(|options| options.is_balanced) {
+        let says = format!("port {name} has no ready task, so connections are held or refused");
+        return stops(
+            says,
+            "'overlay-dp service ps' says which, and lists the tasks",
+        );
+    }
     let real = SubnetAlias::resolve(&rules.aliases(), *ip);
     let backend = SocketAddr::new(real, port + (to.port() - publish.host_port));
     let mut passes = Step::new(
