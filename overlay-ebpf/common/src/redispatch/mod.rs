@@ -47,7 +47,7 @@ const SILENT_TASKS: usize = 4;
 pub const UNDECIDED: u64 = 0;
 
 /// The opening of a TCP connection. Its key is that of its conntrack entry. It is removed when it is
-/// decided, unless the client has repeated its SYN, so that more answers may follow.
+/// decided, unless its SYN has been repeated or held, so that more answers may follow.
 #[repr(C)]
 #[derive(Clone, Copy, Default, Hash)]
 pub struct Handshake {
@@ -338,7 +338,9 @@ pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch, is_current: boo
         if answer == Answer::Deliver {
             table.store(scratch);
             // Until the entry is written, the handshake keeps SYNs from changing it.
-            if scratch.handshake.repetitions == 0 || !scratch.entry.state.is_alive() {
+            let is_only_syn =
+                scratch.handshake.repetitions == 0 && scratch.handshake.hold == hold::NOT_HELD;
+            if is_only_syn || !scratch.entry.state.is_alive() {
                 tables.remove_handshake(scratch);
             }
         }

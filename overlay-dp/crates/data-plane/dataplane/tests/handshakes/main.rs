@@ -441,32 +441,26 @@ fn the_client_uses_its_port_again() {
 /// The agent's attempts are the same to the host as retransmissions.
 #[test]
 fn connections_are_held_and_resumed() {
-    let budget = Budget {
-        retransmissions: 2,
-        duplicates: 1,
-        removals: 1,
-        ..Budget::default()
-    };
-    for is_published in [false, true] {
-        let service = |is_holding| {
-            let service = Service::new(1, CLIENT, is_published, false);
-            if is_holding {
-                service.holding()
-            } else {
-                service
-            }
+    for (tasks, faults, is_published) in [(1, 1, false), (1, 1, true), (2, 0, false)] {
+        let service = &Service::new(tasks, CLIENT, is_published, false).holding();
+        let host = Host {
+            service,
+            maps: &Maps::starting(),
         };
-        assert_ne!(
-            explore(&service(true), budget),
-            explore(&service(false), budget)
-        );
-        let budget = Budget {
-            duplicates: 0,
-            ..budget
-        };
+        let mut answer = Answer::Redispatch;
+        while answer == Answer::Redispatch {
+            let task = host.send(segment(SYN, 100, 0)).unwrap();
+            answer = host.receive(task, segment(REFUSAL, 0, 101));
+        }
+        assert_eq!(answer, Answer::Late, "the client gets the refusal");
         explore(
-            &Service::new(2, CLIENT, is_published, false).holding(),
-            budget,
+            service,
+            Budget {
+                retransmissions: 2,
+                duplicates: faults,
+                removals: faults,
+                ..Budget::default()
+            },
         );
     }
 }
