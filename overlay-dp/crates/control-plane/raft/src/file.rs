@@ -15,7 +15,7 @@ mod repair;
 mod testing;
 mod values;
 
-use std::ops::Range;
+use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 
 use overlay_core::format::Format;
@@ -213,7 +213,11 @@ impl RaftFile {
     }
 
     /// Entries in `range`, up to `limit` bytes in total, but at least one if there is any.
-    pub fn entries(&self, range: Range<u64>, limit: usize) -> Result<Vec<Vec<u8>>, FileError> {
+    pub fn entries(
+        &self,
+        range: impl RangeBounds<u64>,
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>, FileError> {
         self.read(|_, log| {
             let mut entries = Vec::new();
             let mut size = 0;

@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -143,17 +143,7 @@ impl RaftLogStorage<Types> for Log {
 
 impl Log {
     fn read<R: RangeBounds<u64>>(&self, range: R, limit: usize) -> Result<Vec<Entry>, FileError> {
-        let start = match range.start_bound() {
-            Bound::Included(start) => *start,
-            Bound::Excluded(start) => start.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(end) => end.saturating_add(1),
-            Bound::Excluded(end) => *end,
-            Bound::Unbounded => u64::MAX,
-        };
-        let bodies = self.file.entries(start..end.max(start), limit)?;
+        let bodies = self.file.entries(range, limit)?;
         let entries = bodies.iter().map(|body| decode(body));
         entries.map(|it| Ok(self.file.audit.attach(it?))).collect()
     }
