@@ -30,7 +30,7 @@ pub(crate) struct Applied {
 #[derive(Clone)]
 pub(crate) struct Machine {
     file: Arc<RaftFile>,
-    applied: Arc<RwLock<Applied>>,
+    pub applied: Arc<RwLock<Applied>>,
     version: Arc<watch::Sender<Version>>,
 }
 
@@ -48,10 +48,6 @@ impl Machine {
             applied: Arc::new(RwLock::new(applied)),
             version: Arc::new(watch::Sender::new(version.unwrap_or_default())),
         })
-    }
-
-    pub fn applied(&self) -> Arc<RwLock<Applied>> {
-        self.applied.clone()
     }
 
     pub fn versions(&self) -> watch::Receiver<Version> {

@@ -131,7 +131,7 @@ impl Raft {
         let file = Arc::new(file);
         let machine = Machine::load(file.clone());
         let mut machine = machine.map_err(|problem| OpenError::damaged(&file.path, problem))?;
-        let (applied, versions) = (machine.applied(), machine.versions());
+        let (applied, versions) = (machine.applied.clone(), machine.versions());
         let sender = Arc::new(Sender {
             me,
             transport,
@@ -266,12 +266,6 @@ impl Raft {
         let machine = applied.machine.as_ref().ok_or(BackupError::Empty)?;
         let last = applied.last.map_or(0, |id| id.index);
         Ok(backup::write(machine, last)?)
-    }
-
-    /// Answers another manager's request. `from` is the sender by its certificate, which the caller
-    /// has checked to be of this cluster. `request` may be anything.
-    pub async fn handle(&self, from: HostId, request: &[u8]) -> Vec<u8> {
-        self.core.handle(from, request).await
     }
 
     /// Stops Raft: writes what is pending, and closes the file.

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::machine::decode_machine;
 use crate::pre_vote::is_pre_vote;
-use crate::raft::Core;
+use crate::raft::{Core, Raft};
 use crate::types::{Snapshot, SnapshotMeta, Vote};
 use crate::wire::{Envelope, Fault, Receiver, Request, Response, decode_request, encode_response};
 
@@ -19,9 +19,11 @@ pub(crate) struct Incoming {
     data: Vec<u8>,
 }
 
-impl Core {
+impl Raft {
+    /// Answers another manager's request. `from` is the sender by its certificate, which the caller
+    /// has checked to be of this cluster. `request` may be anything.
     pub async fn handle(&self, from: HostId, request: &[u8]) -> Vec<u8> {
-        let response = match self.answer(from, request).await {
+        let response = match self.core.answer(from, request).await {
             Ok(response) => response,
             Err(fault) => {
                 tracing::debug!(%from, %fault, "a manager's message was refused");
@@ -30,7 +32,9 @@ impl Core {
         };
         encode_response(request, &response)
     }
+}
 
+impl Core {
     async fn answer(&self, from: HostId, request: &[u8]) -> Result<Response, Fault> {
         let epoch = self.applied.read().epoch();
         let receiver = Receiver {
