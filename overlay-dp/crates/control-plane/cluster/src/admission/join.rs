@@ -15,7 +15,7 @@ use crate::identity::pki::{self, MANAGER_NAME, Presented};
 use crate::identity::protocol::{CONTROL, GOSSIP, RELAY};
 use crate::identity::token::Token;
 use crate::state::Stored;
-use crate::transport::framing::StreamError;
+use crate::transport::framing::{StreamError, within};
 use crate::transport::paths::streams::Tunnel;
 use crate::transport::request::exchange_on;
 use crate::transport::resolve::resolve_for;
@@ -240,8 +240,7 @@ async fn request_unauthenticated(
             }
         };
         // A slow manager can't be told from a missing one before its first packet.
-        let connected = timeout(REQUEST_TIMEOUT, connecting).await;
-        let (connection, _tunnel) = connected.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        let (connection, _tunnel) = within(REQUEST_TIMEOUT, connecting).await??;
         let Some(envelope) = envelope.cloned() else {
             CloseReason::Done.close(&connection);
             return Ok(None);

@@ -23,7 +23,7 @@ use crate::peer_addresses::dial::Dialer;
 use crate::refusals::Refusals;
 use crate::state::replica::Replica;
 use crate::tasks::Tasks;
-use crate::transport::framing::{StreamError, receive_in_time, send};
+use crate::transport::framing::{StreamError, receive_in_time, send, within};
 use crate::transport::request::exchange_on;
 use crate::transport::sockets::Entrance;
 use crate::transport::tls::Tls;
@@ -130,8 +130,7 @@ impl ControlServer {
                 }
             },
         };
-        let opened = timeout(REQUEST_TIMEOUT, connection.accept_bi()).await;
-        let stream = opened.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        let stream = within(REQUEST_TIMEOUT, connection.accept_bi()).await??;
         let joiner = Requester::Joiner(connection.remote_address(), transport::format(connection));
         let from = from.map_or(joiner, Requester::Member);
         self.serve_stream(from, stream, limit).await

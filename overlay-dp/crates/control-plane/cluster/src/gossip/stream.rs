@@ -11,7 +11,7 @@ use overlay_gossip::{Follower, Leader, MAX_FRAME};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use rand::RngExt;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until};
 
 use super::agent_requests::AgentRequests;
 use crate::control::server::ControlServer;
@@ -24,7 +24,9 @@ use crate::recovery::contact::ManagerSearch;
 use crate::refusals::Refusals;
 use crate::state::events::Events;
 use crate::state::replica::Replica;
-use crate::transport::framing::{Frames, StreamError, receive, receive_in_time, send, send_frame};
+use crate::transport::framing::{
+    Frames, StreamError, receive, receive_in_time, send, send_frame, within,
+};
 use crate::transport::request::call;
 use crate::transport::stream_kind::{
     AGENT_REQUEST, FOLLOW, OFFER_ADDRESS, RELEASES_REQUEST, STATE_REQUEST,
@@ -125,8 +127,7 @@ impl GossipStreams {
     ) -> Result<(), StreamError> {
         let Sender { host, format, .. } = from;
         let mut kind = [0];
-        let read = timeout(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await;
-        read.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        within(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await??;
         match kind {
             [FOLLOW] => match self.lead(from, out, recv).await {
                 Ok(never) => match never {},
@@ -167,8 +168,7 @@ impl GossipStreams {
         let mut leader = Leader::new(host, format);
         let mut changed = self.replica.view_changed.subscribe();
         let mut reflected = self.replica.reflected.subscribe();
-        let first = timeout(REQUEST_TIMEOUT, frames.next()).await;
-        let mut frame = Some(first.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??);
+        let mut frame = Some(within(REQUEST_TIMEOUT, frames.next()).await??);
         loop {
             let greeted = frame.take().map(|frame| leader.receive(&frame));
             if let Some(state) = leader.take_claim() {

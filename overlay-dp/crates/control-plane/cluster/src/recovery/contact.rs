@@ -21,7 +21,7 @@ use crate::peer_addresses::dial::Dialer;
 use crate::state::events::Events;
 use crate::state::own_host::OwnHost;
 use crate::state::replica::Replica;
-use crate::transport::framing::StreamError;
+use crate::transport::framing::{StreamError, within};
 use crate::transport::request::exchange_on;
 use crate::transport::resolve::resolve_for;
 use crate::transport::sockets::Sockets;
@@ -191,8 +191,7 @@ impl ManagerSearch {
         let connecting = self
             .sockets
             .connect(self.tls.control_client(), addr, MANAGER_NAME)?;
-        let connected = timeout(REQUEST_TIMEOUT, connecting).await;
-        let connection = connected.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))??;
+        let connection = within(REQUEST_TIMEOUT, connecting).await??;
         if let Some(host) = transport::peer(&connection) {
             self.dialer.record_address(host, addr.ip());
         }

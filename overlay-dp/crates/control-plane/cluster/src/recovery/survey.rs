@@ -16,7 +16,6 @@ use overlay_core::cluster_state::{
 use overlay_core::model::HostId;
 use quinn::{ClientConfig, ConnectionError, Endpoint, TransportErrorCode};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::witness::{QUERY_TIMEOUT, Query, QueryResponse, SurveyResponder};
 use crate::error::Error;
@@ -27,7 +26,7 @@ use crate::identity::protocol::SURVEY;
 use crate::managers::guard;
 use crate::members::Members;
 use crate::peer_addresses::AddressBook;
-use crate::transport::framing::StreamError;
+use crate::transport::framing::{StreamError, within};
 use crate::transport::outdated;
 use crate::transport::request::call;
 use crate::transport::sockets::Sockets;
@@ -248,12 +247,11 @@ impl Surveyor {
             true => REQUEST_TIMEOUT,
             false => CONNECT_TIMEOUT,
         };
-        let connected = timeout(limit, connecting).await;
-        let connection = connected.map_err(|_| StreamError::Timeout(limit))??;
+        let connection = within(limit, connecting).await??;
         let exchange = call(&connection, None, &query, MAX_MESSAGE, MAX_FROM_MANAGER);
-        let response = timeout(QUERY_TIMEOUT, exchange).await;
+        let response = within(QUERY_TIMEOUT, exchange).await;
         CloseReason::Done.close(&connection);
-        response.map_err(|_| StreamError::Timeout(QUERY_TIMEOUT))?
+        response?
     }
 }
 

@@ -106,8 +106,13 @@ pub async fn receive_in_time<T: DeserializeOwned>(
     format: Format,
     limit: usize,
 ) -> Result<T, StreamError> {
-    let received = timeout(REQUEST_TIMEOUT, receive(stream, format, limit)).await;
-    received.map_err(|_| StreamError::Timeout(REQUEST_TIMEOUT))?
+    within(REQUEST_TIMEOUT, receive(stream, format, limit)).await?
+}
+
+/// Awaits `job`. Fails with [`StreamError::Timeout`] if it takes longer than `limit`.
+pub async fn within<T>(limit: Duration, job: impl Future<Output = T>) -> Result<T, StreamError> {
+    let outcome = timeout(limit, job).await;
+    outcome.map_err(|_| StreamError::Timeout(limit))
 }
 
 /// Sends a frame from overlay-gossip, preceded by its 32-bit length.
