@@ -73,10 +73,9 @@ pub fn host_named(name: &str) -> Option<HostId> {
 /// host.
 pub fn new_request() -> Result<(Vec<u8>, Vec<u8>), Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(crypto)?;
-    let csr = CertificateParams::default()
-        .serialize_request(&key)
-        .map_err(crypto)?;
-    Ok((key.serialize_der(), csr.der().to_vec()))
+    let key = key.serialize_der();
+    let csr = request_for(&key)?;
+    Ok((key, csr))
 }
 
 /// The CA's certificate and key, which only managers have.
