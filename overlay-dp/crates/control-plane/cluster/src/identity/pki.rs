@@ -6,7 +6,7 @@
 //! connection that uses the old one, long before that expires.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use overlay_core::cluster_state::Secrets;
 use overlay_core::model::HostId;
@@ -212,8 +212,7 @@ fn day(seconds: u64) -> String {
 
 /// The current time, in seconds since 1970.
 pub fn wall_clock() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_secs()
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// This host's own key and certificate, and the CA that it trusts.
