@@ -75,7 +75,6 @@ impl GossipStreams {
     pub async fn follow(&self, connection: &Connection, host: HostId) -> ConnectionError {
         loop {
             match self.follow_once(connection, host).await {
-                Ok(never) => match never {},
                 Err(StreamError::Connection(ended)) => return ended,
                 Err(error) => self.report_error(host, &error),
             }
@@ -129,10 +128,7 @@ impl GossipStreams {
         let mut kind = [0];
         within(REQUEST_TIMEOUT, recv.read_exact(&mut kind)).await??;
         match kind {
-            [FOLLOW] => match self.lead(from, out, recv).await {
-                Ok(never) => match never {},
-                Err(error) => Err(error),
-            },
+            [FOLLOW] => self.lead(from, out, recv).await.map(|never| match never {}),
             [STATE_REQUEST] => {
                 let envelope: RequestEnvelope =
                     receive_in_time(&mut recv, format, MAX_MESSAGE).await?;
