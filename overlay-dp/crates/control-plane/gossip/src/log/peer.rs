@@ -190,13 +190,7 @@ impl PeerLog {
         } else {
             // What the snapshot lacks was withdrawn in this incarnation.
             let listed: BTreeSet<&str> = endpoints.iter().map(|e| e.name.as_str()).collect();
-            let known = self.records.iter();
-            let gone = known
-                .filter(|(record, mark)| !mark.before && !listed.contains(record.0.name.as_str()));
-            let gone: Vec<String> = gone.map(|(record, _)| record.0.name.clone()).collect();
-            for name in gone {
-                diffs.extend(self.down(&name, account));
-            }
+            diffs = self.down_if(account, |name, mark| !mark.before && !listed.contains(name));
         }
         for endpoint in endpoints {
             diffs.extend(self.up(endpoint, account, &allowed));
@@ -240,9 +234,7 @@ impl PeerLog {
         self.lacks = false;
         self.set_groups(&[], account);
         self.has_groups = false;
-        let names: Vec<String> = self.records.keys().map(|r| r.0.name.clone()).collect();
-        let gone = names.iter().filter_map(|name| self.down(name, account));
-        gone.collect()
+        self.down_if(account, |_, _| true)
     }
 
     /// Checks the endpoints that `touched` selects against a changed cluster state. If `show` is
@@ -306,8 +298,14 @@ impl PeerLog {
 
     fn settle(&mut self, account: &mut Account) -> Vec<Diff> {
         self.settled = true;
-        let before = self.records.iter().filter(|(_, mark)| mark.before);
-        let names: Vec<String> = before.map(|(record, _)| record.0.name.clone()).collect();
+        self.down_if(account, |_, mark| mark.before)
+    }
+
+    /// Removes the records that `select` picks by their name and mark.
+    fn down_if(&mut self, account: &mut Account, select: impl Fn(&str, Mark) -> bool) -> Vec<Diff> {
+        let records = self.records.iter();
+        let selected = records.filter(|(record, mark)| select(record.0.name.as_str(), **mark));
+        let names: Vec<String> = selected.map(|(record, _)| record.0.name.clone()).collect();
         let gone = names.iter().filter_map(|name| self.down(name, account));
         gone.collect()
     }
