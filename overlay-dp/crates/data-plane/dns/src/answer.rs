@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR, SOA, SRV};
+use hickory_proto::rr::rdata::{HINFO, PTR, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use overlay_core::backends::{BackendSet, Health};
 use overlay_core::model::placeholder::is_placeholder;
@@ -125,6 +125,12 @@ pub fn confirms_absence(response: Option<&[u8]>, is_private: bool) -> bool {
     }
 }
 
+fn address_record(ip: IpAddr) -> Option<RData> {
+    // A link-local address is useless without a zone.
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    (!is_link_local).then(|| RData::from(ip))
+}
+
 /// One answer in the making.
 struct Answering<'a> {
     names: &'a Names,
@@ -207,11 +213,7 @@ impl Answering<'_> {
             let Some(name) = self.full_name(&endpoint.name).filter(|_| !ports.is_empty()) else {
                 continue;
             };
-            let addresses = endpoint.ips.iter().filter_map(|ip| match ip {
-                IpAddr::V4(ip) => Some(RData::A(A(*ip))),
-                IpAddr::V6(ip) if ip.is_unicast_link_local() => None,
-                IpAddr::V6(ip) => Some(RData::AAAA(AAAA(*ip))),
-            });
+            let addresses = endpoint.ips.iter().copied().filter_map(address_record);
             additional.extend(addresses.map(|data| Record::from_rdata(name.clone(), 0, data)));
             let record = |port| RData::SRV(SRV::new(0, 1, port, name.clone()));
             records.extend(ports.into_iter().map(record));
@@ -240,14 +242,7 @@ impl Answering<'_> {
 
     /// A record for an address, if it is of the family asked for.
     fn address(&self, ip: IpAddr) -> Option<RData> {
-        match (self.question.query.query_type(), ip) {
-            (RecordType::A, IpAddr::V4(ip)) => Some(RData::A(A(ip))),
-            // A link-local address is useless without a zone.
-            (RecordType::AAAA, IpAddr::V6(ip)) if !ip.is_unicast_link_local() => {
-                Some(RData::AAAA(AAAA(ip)))
-            }
-            _ => None,
-        }
+        address_record(ip).filter(|data| data.record_type() == self.question.query.query_type())
     }
 
     /// The endpoints in random order. Draining tasks are left out.
