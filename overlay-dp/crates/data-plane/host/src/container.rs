@@ -7,7 +7,6 @@ use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 
-use crate::host::drive;
 use crate::routes::{destination, ip};
 use crate::{Error, LinkInfo, Netlink, Netns, Result};
 
@@ -32,8 +31,7 @@ impl Netlink {
         netns: &Netns,
         ifname: &str,
     ) -> Result<ContainerInterface> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        drive(connection, async {
+        Netlink::inside(netns, |inside| async move {
             let gone = || Error::NamespaceGone(netns.reference().to_string());
             let link = inside.link(ifname).await?.ok_or_else(gone)?;
             Ok(ContainerInterface {
@@ -61,8 +59,8 @@ impl Netlink {
         let Some(outside) = outside else {
             return self.peer_of(&inner).await;
         };
-        let (outside, connection) = Netlink::inside(outside)?;
-        drive(connection, outside.peer_of(&inner)).await
+        let find = |outside: Netlink| async move { outside.peer_of(&inner).await };
+        Netlink::inside(outside, find).await
     }
 
     /// Finds the port through which a container is attached to a bridge in this namespace.
@@ -73,8 +71,8 @@ impl Netlink {
         let Some(bridge) = self.link(bridge).await? else {
             return Ok(None);
         };
-        let (inside, connection) = Netlink::inside(netns)?;
-        for inner in drive(connection, inside.links()).await? {
+        let links = Netlink::inside(netns, |inside| async move { inside.links().await });
+        for inner in links.await? {
             let outer = self.peer_of(&inner).await?;
             if outer
                 .as_ref()
@@ -100,8 +98,8 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container is gone.
     pub async fn container_routes(&self, netns: &Netns) -> Result<Vec<IpNetwork>> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        let routes = drive(connection, inside.route_messages()).await?;
+        let list = |inside: Netlink| async move { inside.route_messages().await };
+        let routes = Netlink::inside(netns, list).await?;
         let main = routes
             .iter()
             .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
@@ -124,14 +122,10 @@ impl Netlink {
             .destination_prefix(to.network(), to.prefix())
             .and_then(|route| route.gateway(gateway))
             .map_err(|error| Error::kernel(&action, std::io::Error::other(error)))?;
-        let (inside, connection) = Netlink::inside(netns)?;
-        let request = inside.handle.route().add(route.priority(metric).build());
-        drive(connection, async {
-            request
-                .replace()
-                .execute()
-                .await
-                .map_err(|error| Error::netlink(action, error))
+        Netlink::inside(netns, |inside| async move {
+            let request = inside.handle.route().add(route.priority(metric).build());
+            let added = request.replace().execute().await;
+            added.map_err(|error| Error::netlink(action, error))
         })
         .await
     }
@@ -142,8 +136,8 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container is gone, or if the kernel refuses.
     pub async fn delete_container_link(&self, netns: &Netns, ifname: &str) -> Result<bool> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        drive(connection, inside.delete_link(ifname)).await
+        let delete = |inside: Netlink| async move { inside.delete_link(ifname).await };
+        Netlink::inside(netns, delete).await
     }
 
     pub(crate) async fn addresses_of(&self, index: u32) -> Result<Vec<(IpAddr, u8)>> {

@@ -54,30 +54,26 @@ impl Netlink {
         Ok(Netlink { handle })
     }
 
-    /// Opens a netlink socket in `netns`. Its connection is not spawned: pass it to [`drive`].
-    pub(crate) fn inside(netns: &Netns) -> Result<(Netlink, Connection<RouteNetlinkMessage>)> {
+    /// Runs `work` with a netlink socket in `netns`, and then closes the connection: its open socket
+    /// would keep the container's namespace alive.
+    pub(crate) async fn inside<T, F>(netns: &Netns, work: impl FnOnce(Netlink) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
         let runtime = runtime()?;
         let (connection, handle) = netns.run(|| {
             let _entered = runtime.enter();
             connect()
         })??;
-        Ok((Netlink { handle }, connection))
-    }
-}
-
-/// Runs `work`, which needs `connection`, and then closes the connection: its open socket would
-/// keep the container's namespace alive.
-pub(crate) async fn drive<T>(
-    connection: Connection<RouteNetlinkMessage>,
-    work: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    tokio::select! {
-        biased;
-        done = work => done,
-        () = connection => Err(Error::kernel(
-            "talk to the kernel",
-            io::Error::from(io::ErrorKind::ConnectionAborted),
-        )),
+        let work = work(Netlink { handle });
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = connection => Err(Error::kernel(
+                "talk to the kernel",
+                io::Error::from(io::ErrorKind::ConnectionAborted),
+            )),
+        }
     }
 }
 

@@ -11,7 +11,6 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use crate::error::{ignore_errnos, unless_errnos};
-use crate::host::drive;
 use crate::{Error, Netlink, Netns, Result};
 
 /// Interfaces deleted with one request. Anyone else who wants to change an interface has to wait
@@ -323,8 +322,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container is gone. A missing interface is `None`.
     pub async fn container_link(&self, netns: &Netns, ifname: &str) -> Result<Option<LinkInfo>> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        drive(connection, inside.link(ifname)).await
+        Netlink::inside(netns, |inside| async move { inside.link(ifname).await }).await
     }
 
     /// Finds the interface in a container whose peer is the host's interface `index`.
@@ -332,8 +330,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container is gone. A missing interface is `None`.
     pub async fn container_peer(&self, netns: &Netns, index: u32) -> Result<Option<LinkInfo>> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        let links = drive(connection, inside.links()).await?;
+        let links = Netlink::inside(netns, |inside| async move { inside.links().await }).await?;
         // Without a namespace ID, the peer is in the container too, and its index is not one of the host's.
         let is_it = |link: &LinkInfo| link.link_netnsid.is_some() && link.peer_index == Some(index);
         Ok(links.into_iter().find(is_it))
@@ -344,8 +341,8 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container or its interface is gone.
     pub async fn set_container_mtu(&self, netns: &Netns, ifname: &str, mtu: u32) -> Result<()> {
-        let (inside, connection) = Netlink::inside(netns)?;
-        drive(connection, inside.set_mtu(ifname, mtu)).await
+        let set = |inside: Netlink| async move { inside.set_mtu(ifname, mtu).await };
+        Netlink::inside(netns, set).await
     }
 
     /// Sets the size, in bytes, up to which GRO merges packets on an interface in a container.
@@ -358,14 +355,11 @@ impl Netlink {
         ifname: &str,
         size: u32,
     ) -> Result<()> {
-        let (inside, connection) = Netlink::inside(netns)?;
         let message = LinkUnspec::new_with_name(ifname)
             .append_extra_attribute(LinkAttribute::GroMaxSize(size));
-        drive(
-            connection,
-            inside.change(message, format!("set gro_max_size of {ifname}")),
-        )
-        .await
+        let doing = format!("set gro_max_size of {ifname}");
+        let set = |inside: Netlink| async move { inside.change(message, doing).await };
+        Netlink::inside(netns, set).await
     }
 
     /// Creates an interface. Returns false if a name is taken.

@@ -22,7 +22,6 @@ use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
 
 use crate::error::ignore_errnos;
-use crate::host::drive;
 use crate::routes::{address_family, default_route_via, route_to};
 use crate::{Error, Netlink, Netns, Result};
 pub use tunnels::RoutingChanges;
@@ -94,8 +93,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container or its interface is gone, or if the kernel refuses.
     pub async fn route_answers(&self, published: &Published<'_>) -> Result<()> {
-        let (inside, connection) = Netlink::inside(published.netns)?;
-        drive(connection, async {
+        Netlink::inside(published.netns, |inside| async move {
             let gone = || Error::NamespaceGone(published.netns.reference().to_string());
             let link = inside.link(published.ifname).await?.ok_or_else(gone)?;
             for gateway in published.gateways {

@@ -11,7 +11,6 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use crate::error::{ignore_errnos, unless_errnos};
-use crate::host::drive;
 use crate::link::{birth_mark, check_ifname};
 use crate::policy_routing::of_family;
 use crate::routes::{default_route_via, route_to};
@@ -77,8 +76,7 @@ impl Netlink {
         if !spec.in_host && spec.netns.is_same(&Netns::current()?) {
             return Err(Error::HostNamespace(spec.netns.reference().to_string()));
         }
-        let (inside, connection) = Netlink::inside(spec.netns)?;
-        drive(connection, async {
+        Netlink::inside(spec.netns, |inside| async move {
             self.create_pair(&inside, spec).await?;
             let done = self.configure(&inside, spec).await;
             if done.is_err()
@@ -97,8 +95,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the container or its interface is gone, or if the kernel refuses.
     pub async fn restore_port(&self, spec: &PortSpec<'_>) -> Result<()> {
-        let (inside, connection) = Netlink::inside(spec.netns)?;
-        drive(connection, async {
+        Netlink::inside(spec.netns, |inside| async move {
             let gone = || Error::NamespaceGone(spec.netns.reference().to_string());
             let peer = inside.link(spec.container_ifname).await?.ok_or_else(gone)?;
             if peer.mac != Some(spec.mac) {
