@@ -18,7 +18,7 @@ use crate::{Error, Netlink, Netns, Result};
 const DELETED_AT_ONCE: usize = 16;
 
 /// An interface's properties at the time of the query.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkInfo {
     /// Interface index, unique in its namespace.
     pub index: u32,
@@ -52,7 +52,7 @@ pub struct LinkInfo {
 }
 
 /// What precedes the IP header of an interface's packets, as tc programs see them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Framing {
     /// An Ethernet header.
     Ethernet,
@@ -61,6 +61,7 @@ pub enum Framing {
     /// Nothing, in a tunnel such as TUN, WireGuard or IPIP.
     Tunnel,
     /// Anything else, which the programs can't handle.
+    #[default]
     Other,
 }
 
@@ -108,19 +109,10 @@ impl LinkInfo {
         let flags = message.header.flags;
         let mut link = LinkInfo {
             index: message.header.index,
-            name: String::new(),
-            mac: None,
             framing: Framing::of(message.header.link_layer_type),
-            mtu: 0,
             up: flags.contains(LinkFlags::Up),
             carrier: flags.contains(LinkFlags::LowerUp),
-            kind: String::new(),
-            alias: None,
-            group: 0,
-            peer_index: None,
-            link_netnsid: None,
-            master: None,
-            xdp: None,
+            ..LinkInfo::default()
         };
         let ethernet = link.framing == Framing::Ethernet;
         for attribute in &message.attributes {
