@@ -9,6 +9,7 @@ use overlay_core::model::MacAddr;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::proto::sys::AsyncSocket;
@@ -190,16 +191,8 @@ fn event(message: NetlinkMessage<RouteNetlinkMessage>) -> Option<HostEvent> {
         RouteNetlinkMessage::NewNeighbour(m) => neighbour(&m, usable_mac(&m)),
         RouteNetlinkMessage::DelNeighbour(m) => neighbour(&m, None),
         RouteNetlinkMessage::NewRoute(m) | RouteNetlinkMessage::DelRoute(m) => route(&m),
-        RouteNetlinkMessage::NewAddress(m) => address(&m).map(|ip| HostEvent::Address {
-            ifindex: m.header.index,
-            ip,
-            added: true,
-        }),
-        RouteNetlinkMessage::DelAddress(m) => address(&m).map(|ip| HostEvent::Address {
-            ifindex: m.header.index,
-            ip,
-            added: false,
-        }),
+        RouteNetlinkMessage::NewAddress(m) => address_event(&m, true),
+        RouteNetlinkMessage::DelAddress(m) => address_event(&m, false),
         _ => None,
     }
 }
@@ -219,6 +212,11 @@ fn configured(
         Err(_) => true,
     };
     may_be_ours.then_some(HostEvent::Configured { ifindex })
+}
+
+fn address_event(message: &AddressMessage, added: bool) -> Option<HostEvent> {
+    let (ifindex, ip) = (message.header.index, address(message)?);
+    Some(HostEvent::Address { ifindex, ip, added })
 }
 
 fn changed(link: LinkInfo) -> HostEvent {
