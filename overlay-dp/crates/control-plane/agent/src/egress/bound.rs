@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use anyhow::{Result, anyhow, bail};
-use overlay_api::attachments::NETAVARK;
 use overlay_api::{PortProtocol, Publish};
 use overlay_core::model::Host;
 use rustix::io::Errno;
@@ -46,9 +45,8 @@ impl BoundPorts {
     /// # Errors
     /// Same as [`BoundPorts::bind`].
     pub fn bind_container(&mut self, port: &ContainerPort) -> Result<()> {
-        let attachment = port.local.attachment.as_ref();
         // Releases up to 0.2.0 don't store `runtime_binds_ports`.
-        if port.runtime_binds_ports || attachment.is_some_and(|it| it.owner.starts_with(NETAVARK)) {
+        if port.runtime_binds_ports || port.is_netavarks() {
             return Ok(());
         }
         let owner = Owner::Port(port.ifindex());
