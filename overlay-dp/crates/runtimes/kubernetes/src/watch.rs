@@ -338,18 +338,16 @@ fn take<S, U>(
 where
     Object<S, U>: DeserializeOwned,
 {
-    let mark = match serde_json::from_slice::<Event<Object<S, U>>>(line) {
+    match serde_json::from_slice::<Event<Object<S, U>>>(line) {
         Ok(Event::Added(object) | Event::Modified(object)) => {
             version.clone_from(&object.metadata.resource_version);
             tell(WatchEvent::Set(object));
-            return Ok(());
         }
         Ok(Event::Deleted(object)) => {
             version.clone_from(&object.metadata.resource_version);
             tell(WatchEvent::Gone(object));
-            return Ok(());
         }
-        Ok(Event::Bookmark(mark)) => mark.metadata,
+        Ok(Event::Bookmark(mark)) => *version = mark.metadata.resource_version,
         Ok(Event::Error(status)) if status.code == StatusCode::GONE.as_u16() => {
             return Err(End::Expired);
         }
@@ -361,10 +359,9 @@ where
             let mark = passed.object.metadata;
             let (namespace, name) = (&mark.namespace, &mark.name);
             tracing::warn!(kind = %kind.name, %namespace, %name, "can't understand an object: {error}");
-            mark
+            *version = mark.resource_version;
         }
-    };
-    *version = mark.resource_version;
+    }
     Ok(())
 }
 
