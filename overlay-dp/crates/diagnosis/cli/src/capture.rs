@@ -7,7 +7,7 @@ mod tap;
 
 use std::collections::HashMap;
 use std::fs::{OpenOptions, Permissions};
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -94,21 +94,17 @@ pub async fn capture(instance: &Instance, json: bool, args: CaptureArgs) -> Resu
     let handle = tokio::runtime::Handle::current();
     let work = move || -> Result<Summary> {
         let names = || handle.block_on(interfaces(&own));
-        match to_stdout {
-            true => {
-                let file = || PcapngFile::begin(std::io::stdout(), wanted.snap, &host);
-                ends_well(record(&own, &wanted, file, names, &stop))
-            }
-            false => {
-                let path = &args.file;
-                let file = || {
-                    let file = make(path);
-                    let file = file.with_context(|| format!("can't write {}", path.display()))?;
-                    PcapngFile::begin(file, wanted.snap, &host)
-                };
-                record(&own, &wanted, file, names, &stop)
-            }
-        }
+        let file = || {
+            let path = &args.file;
+            let output: Box<dyn Write> = if to_stdout {
+                Box::new(std::io::stdout())
+            } else {
+                Box::new(make(path).with_context(|| format!("can't write {}", path.display()))?)
+            };
+            PcapngFile::begin(output, wanted.snap, &host)
+        };
+        let done = record(&own, &wanted, file, names, &stop);
+        if to_stdout { ends_well(done) } else { done }
     };
     let summary = tokio::task::spawn_blocking(work).await??;
     let Summary {
