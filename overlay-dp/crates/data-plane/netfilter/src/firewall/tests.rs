@@ -154,6 +154,21 @@ fn a_jail_counts_while_it_is_empty_and_only_if_the_paths_differ() {
 }
 
 #[test]
+fn a_long_list_of_bans_is_evaluated_whatever_their_comments_are() {
+    let ban = |number: u32| {
+        let client = std::net::Ipv4Addr::from(0xc612_0000 + 3 * number);
+        let comment = [
+            "-m comment --comment 80 ",
+            "-m comment --comment \"ban NUMBER\" ",
+        ];
+        let comment = comment[number as usize % 2].replace("NUMBER", &number.to_string());
+        format!("USER -s {client}/32 -p tcp -m multiport --dports 80,8081 {comment}-j DROP\n")
+    };
+    let rules = String::from_iter((0..20_000).map(ban));
+    assert!(compare(WEB, &rules, None).unwrap().changes.is_empty());
+}
+
+#[test]
 fn an_unknown_match_is_a_change_unless_both_paths_give_it_the_same_inputs() {
     for (rule, is_change) in [
         ("-m connlimit --connlimit-above 9 -j DROP", false),

@@ -38,7 +38,7 @@ pub fn rules_of(
         rest = &rest[rest.iter().take_while(|rule| is_ban(rule)).count()..];
     }
     let is_alike = |one: &Rc<Rule>, other: &Rc<Rule>| {
-        treatment(one).is_some_and(|options| treatment(other) == Some(options))
+        uncommented(one).is_some_and(|options| uncommented(other) == Some(options))
     };
     for run in rest.chunk_by(is_alike) {
         if is_anybody && run.len() >= MIN_RULES {
@@ -58,6 +58,14 @@ fn treatment(rule: &Rule) -> Option<&str> {
     let text = rule.name.text.as_ref()?;
     let (_source, options) = text.strip_prefix("-s ")?.split_once(' ')?;
     matches!(verdict, Verdict::Accept | Verdict::Drop | Verdict::Return).then_some(options)
+}
+
+/// The parts of a rule's [`treatment`] before and after its comment, which often differs for each address.
+fn uncommented(rule: &Rule) -> Option<(&str, &str)> {
+    let options = treatment(rule)?;
+    let (before, rest) = options.split_once("--comment ").unwrap_or((options, ""));
+    let (_, after) = rest.split_once(&rule.comment).unwrap_or(("", rest));
+    Some((before, after.trim_start_matches('"')))
 }
 
 fn is_ban(rule: &Rule) -> bool {
