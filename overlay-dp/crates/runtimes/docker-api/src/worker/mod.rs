@@ -12,7 +12,7 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use ipnetwork::IpNetwork;
 use prost::Message as _;
 
@@ -47,14 +47,20 @@ pub struct TaskNetwork {
 /// Reads the tasks with these ids. One that Swarm has deleted is `None`. Blocks the thread.
 ///
 /// # Errors
-/// Fails if the file is missing, damaged, or in another format.
+/// Fails if the file is missing, damaged, in another format, or no longer the one that Docker writes to.
 pub fn read_tasks(
     path: &Path,
     ids: impl IntoIterator<Item = String>,
 ) -> Result<BTreeMap<String, Option<AssignedTask>>> {
     let file = File::open(path)?;
     let read = |id: String| read_task(&file, &id).map(|task| (id, task));
-    ids.into_iter().map(read).collect()
+    let tasks: BTreeMap<_, _> = ids.into_iter().map(read).collect::<Result<_>>()?;
+    // Docker holds an exclusive lock on its file. One without it can't tell a deleted task from a new one.
+    ensure!(
+        tasks.values().all(Option::is_some) || file.try_lock_shared().is_err(),
+        "Docker no longer writes to it (if it was replaced, restart Docker)"
+    );
+    Ok(tasks)
 }
 
 fn read_task(file: &File, id: &str) -> Result<Option<AssignedTask>> {

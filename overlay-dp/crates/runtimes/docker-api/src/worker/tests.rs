@@ -50,6 +50,19 @@ fn a_task_has_its_own_ports_names_and_state() {
 }
 
 #[test]
+fn only_the_file_that_docker_holds_can_say_that_a_task_is_deleted() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().write_all_at(SAMPLE, 0).unwrap();
+    let read = |id: &str| read_tasks(file.path(), [id.to_owned()]);
+    assert!(read(WEB).unwrap()[WEB].is_some());
+    let error = read("new").unwrap_err().to_string();
+    assert!(error.contains("no longer writes"), "{error}");
+    // This is what Docker's database does. Another test's child may still have a copy of the reader's lock.
+    file.as_file().lock().unwrap();
+    assert_eq!(read("new").unwrap()["new"], None);
+}
+
+#[test]
 fn a_read_starts_over_after_a_commit() {
     let (file, reads) = (sample(), Cell::new(0));
     let result = bolt::view(&file, |_, _| {
