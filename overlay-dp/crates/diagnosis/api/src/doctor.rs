@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::findings::Finding;
+
 /// The result of one check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Check {
@@ -11,6 +13,8 @@ pub struct Check {
     pub level: Level,
     /// What was found. Unless all is well, it includes the remedy.
     pub text: String,
+    /// The agent's finding that the text describes, if it is one.
+    pub finding: Option<Finding>,
 }
 
 /// How a check went.
@@ -32,6 +36,7 @@ impl Check {
             subject: subject.to_owned(),
             level,
             text: text.into(),
+            finding: None,
         }
     }
 

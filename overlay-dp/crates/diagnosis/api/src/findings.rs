@@ -86,14 +86,19 @@ impl Finding {
         self.level == Level::Fault
     }
 
+    /// The remedy, unless the problem has one or is repaired.
+    pub fn further_remedy(&self) -> Option<&str> {
+        (!self.code.kind().has_own_remedy && !self.repaired).then_some(&self.remedy)
+    }
+
+    /// The problem with its remedy.
+    pub fn text(&self) -> String {
+        Vec::from_iter([&*self.problem].into_iter().chain(self.further_remedy())).join(": ")
+    }
+
     /// The subject, the problem and the remedy in one line.
     pub fn line(&self) -> String {
-        let (subject, problem) = (&self.subject, &self.problem);
-        if self.code.kind().remedy == codes::REPAIR && !self.repaired {
-            format!("{subject}: {problem}: {}", self.remedy)
-        } else {
-            format!("{subject}: {problem}")
-        }
+        format!("{}: {}", self.subject, self.text())
     }
 
     /// Whether this finding merely follows from `cause`. A warning never stands for a fault, because that
@@ -169,12 +174,15 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_be_repaired_recommends_it() {
+    fn a_line_has_one_remedy() {
         let line = |code| Finding::new(code, "a", "b").line();
         assert_eq!(
             line(Code::MapEntry),
             "a: b: run 'overlay-dp verify --repair'"
         );
+        assert_eq!(line(Code::SlowPathDown), "a: b: restart the agent");
         assert_eq!(line(Code::DataPathSilent), "a: b");
+        let refers_to_message = |code: &Code| line(*code).contains("in the message");
+        assert!(!Code::ALL.iter().any(refers_to_message));
     }
 }

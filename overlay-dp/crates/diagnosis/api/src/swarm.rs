@@ -3,6 +3,8 @@
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use crate::findings::Finding;
+
 /// The result of `swarm status`.
 #[derive(Clone, Debug, Serialize)]
 pub struct SwarmStatus {
@@ -33,6 +35,8 @@ pub struct NodeStatus {
     pub findings: Vec<String>,
     /// What needs attention, although the node works.
     pub warnings: Vec<String>,
+    /// Those of both that its agent has found, with their codes.
+    pub agent_findings: Vec<Finding>,
 }
 
 /// What is known about a node's agent.

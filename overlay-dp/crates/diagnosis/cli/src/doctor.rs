@@ -12,7 +12,7 @@ use overlay_api::admin::HostInfo;
 use overlay_api::all_hosts::HostFindings;
 use overlay_api::client::get;
 use overlay_api::doctor::{Check, Level};
-use overlay_api::findings::check_host;
+use overlay_api::findings::{Finding, check_host};
 
 use super::attach::AttachArgs;
 use super::verify::{ONE_HOST, request_all};
@@ -56,18 +56,18 @@ fn describe_findings(found: Result<HostFindings>) -> Vec<Check> {
         Ok(found) => found,
         Err(error) => return vec![Check::of("agent", Err(error))],
     };
-    let mut checks = Vec::new();
-    for warning in &found.warnings {
-        let subject = if warning.host.is_some() {
-            "hosts"
-        } else {
-            "agent"
+    let describe = |finding: &Finding| {
+        let (subject, level) = match (finding.is_fault(), finding.host) {
+            (true, _) => ("agent", Level::Problem),
+            (false, Some(_)) => ("hosts", Level::Warning),
+            (false, None) => ("agent", Level::Warning),
         };
-        checks.push(Check::new(subject, Level::Warning, warning.line()));
-    }
-    for fault in &found.findings {
-        checks.push(Check::new("agent", Level::Problem, fault.line()));
-    }
+        Check {
+            finding: Some(finding.clone()),
+            ..Check::new(subject, level, finding.line())
+        }
+    };
+    let mut checks = Vec::from_iter(found.warnings.iter().chain(&found.findings).map(describe));
     if found.findings.is_empty() {
         let text = "running, and 'verify' finds no problems";
         checks.push(Check::new("agent", Level::Ok, text));
@@ -127,6 +127,9 @@ pub async fn finish(
     };
     for check in &mut checks {
         check.text = overlay_cluster::redact(&check.text);
+        if let Some(finding) = &mut check.finding {
+            finding.problem = overlay_cluster::redact(&finding.problem);
+        }
     }
     let text = render(&checks) + if args.all_hosts { "" } else { ONE_HOST };
     let file = args.report.as_ref();

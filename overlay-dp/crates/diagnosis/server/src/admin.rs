@@ -82,7 +82,7 @@ async fn fill_in(ctx: &Ctx, hosts: &mut [HostInfo]) -> Result<()> {
     hide_consequences(&mut findings);
     for finding in findings.into_iter().filter(Finding::is_fault) {
         if let Some(host) = hosts.iter_mut().find(|host| Some(host.id) == finding.host) {
-            host.problems.push(finding.problem);
+            host.problems.push(finding.text());
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use hyper::{Method, header};
 use overlay_api::http;
 use serde::{Deserialize, Deserializer};
@@ -52,6 +52,19 @@ impl SwarmInfo {
     /// Whether this node is a manager that reaches no leader.
     pub fn lacks_leader(&self) -> bool {
         self.control_available && self.cluster.is_none()
+    }
+
+    /// Keeps a manager without a leader from being taken for a worker.
+    ///
+    /// # Errors
+    /// Fails on such a manager, with the remedy.
+    pub fn check_leader(&self) -> Result<()> {
+        ensure!(
+            !self.lacks_leader(),
+            "Swarm has no leader: start enough managers for a majority, or if they are gone, see 'docker \
+             swarm init --force-new-cluster'"
+        );
+        Ok(())
     }
 
     /// The addresses of the other managers, as this node last knew them.

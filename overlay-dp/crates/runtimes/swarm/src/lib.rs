@@ -116,11 +116,7 @@ async fn connect(socket: &Path) -> Result<Client> {
     let mut client = Client::new(socket.to_owned());
     client.uses_newest_version = true;
     let info = client.swarm().await?;
-    ensure!(
-        !info.lacks_leader(),
-        "Swarm has no leader: start enough managers for a majority, or if they are gone, see 'docker \
-         swarm init --force-new-cluster'"
-    );
+    info.check_leader()?;
     ensure!(
         info.cluster.is_some(),
         "this Docker is not a manager of a working swarm: run the command on a manager node, and \

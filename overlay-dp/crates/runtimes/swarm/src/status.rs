@@ -170,7 +170,7 @@ fn describe(
     let needs_agent = (node.is_linux || node.is_unknown)
         && (node.is_manager || node.is_active && !node.is_unmanaged);
     let (mut findings, mut version) = (Vec::new(), unreached.and_then(|host| host.version.clone()));
-    let mut warnings = Vec::new();
+    let (mut warnings, mut agent_findings) = (Vec::new(), Vec::new());
     let agent = match verified {
         Ok(host) => {
             if !node.is_ready {
@@ -189,6 +189,7 @@ fn describe(
             }));
             findings.extend(host.findings.iter().map(Finding::line));
             warnings.extend(host.warnings.iter().map(Finding::line));
+            agent_findings = [host.findings, host.warnings].concat();
             AgentState::Running
         }
         Err(_) if !needs_agent && (unreached.is_none() || !node.is_ready || !node.is_active) => {
@@ -230,6 +231,7 @@ fn describe(
         version,
         findings,
         warnings,
+        agent_findings,
     }
 }
 

@@ -184,7 +184,7 @@ pub fn findings(found: &[Finding]) -> String {
             [
                 f.place.clone(),
                 f.subject.clone(),
-                f.problem.clone(),
+                f.text(),
                 if f.repaired { "yes" } else { "no" }.to_owned(),
             ]
         }),

@@ -53,7 +53,7 @@ pub fn lost_quorum(ctx: &Ctx) -> Option<Finding> {
     // Either sign alone also appears in an election, or while only the gossip port is closed.
     let is_lost = !ctx.cluster.control().quorum && !ctx.cluster.estimated_quorum().holds();
     let problem = "too few of them answer for a majority, so networks, services and hosts can't be \
-                   changed: start those that 'overlay-dp host ls' shows as down";
+                   changed";
     is_lost.then(|| Finding::new(Code::ManagersUnreachable, "managers", problem))
 }
 

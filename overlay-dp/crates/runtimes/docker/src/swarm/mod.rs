@@ -172,12 +172,15 @@ impl Swarm {
         let warnings = conflicts::of_subnets(ours, theirs)
             .chain(options)
             .map(|text| swarm_finding(Code::NetworkSetting, text));
+        let leaderless = info.check_leader().err();
+        let leaderless =
+            leaderless.map(|error| swarm_finding(Code::SwarmLeaderless, error.to_string()));
         replace_problems(
             logged,
             faults
                 .into_iter()
                 .map(|text| swarm_finding(Code::SwarmNetwork, text))
-                .chain(warnings)
+                .chain(warnings.chain(leaderless))
                 .collect(),
         );
         Ok(Outcome::Swarm {

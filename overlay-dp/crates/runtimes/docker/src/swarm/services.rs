@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::service_copy::{self, ServiceCopy};
 use super::{Swarm, replace_problems, swarm_finding};
 use crate::LIST_TIMEOUT;
-use crate::client::SwarmService;
+use crate::client::{SwarmInfo, SwarmService};
 
 /// How long a change of a service may take to arrive here before `verify` reports a difference.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +28,12 @@ impl Swarm {
     pub async fn copy_services(&self, names: Option<BTreeSet<String>>) -> Result<BTreeSet<String>> {
         let mut listing = Listing::new();
         if names.is_none() {
-            listing = self.list_services().await?;
+            let info = self.client.swarm().await?;
+            // The known problems still hold, and all services are copied when the leader is back.
+            if info.lacks_leader() {
+                return Ok(BTreeSet::new());
+            }
+            listing = self.list_services(info).await?;
             self.service_problems
                 .lock()
                 .retain(|name, _| listing.contains_key(name));
@@ -54,7 +59,8 @@ impl Swarm {
     pub async fn verify_services(&self) -> Result<Vec<String>> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let listing = timeout(LIST_TIMEOUT, self.list_services())
+            let list = async { self.list_services(self.client.swarm().await?).await };
+            let listing = timeout(LIST_TIMEOUT, list)
                 .await
                 .context("Docker does not answer")??;
             let served = self.agent.vips().await?;
@@ -76,9 +82,10 @@ impl Swarm {
     }
 
     /// Lists Swarm's services and those that only have a copy. Empty unless this node is a manager.
-    async fn list_services(&self) -> Result<Listing> {
+    async fn list_services(&self, info: SwarmInfo) -> Result<Listing> {
         let mut listing = Listing::new();
-        if let Some(swarm) = self.client.swarm().await?.cluster {
+        info.check_leader()?;
+        if let Some(swarm) = info.cluster {
             // The copies are read first, so that a service that is created meanwhile doesn't seem gone.
             self.agent.cluster.state(|state| {
                 let copies = state.services().filter(|service| {

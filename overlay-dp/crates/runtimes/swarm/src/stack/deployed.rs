@@ -32,8 +32,9 @@ pub async fn compare(
     if !client.responds(LIST_TIMEOUT).await {
         return Ok(());
     }
-    let all = client.networks(&[]).await?;
     let swarm = client.swarm().await?;
+    swarm.check_leader()?;
+    let all = client.networks(&[]).await?;
     let (is_manager, prefix) = (swarm.cluster.is_some(), stack.prefix().to_owned());
     if is_manager {
         let services = client.services(&[]).await?.into_iter();
