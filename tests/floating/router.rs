@@ -23,6 +23,17 @@ pub fn sends_only_from_outside(lab: &Lab, overlay: &Overlay) -> Result<()> {
     wait_until("host2 knows that network", Duration::from_secs(10), || {
         host.overlay("verify").is_ok()
     })?;
+    client
+        .ns
+        .run(&format!("ip route add 198.51.100.9 via {}", router.ip))?;
+    let traced = lab
+        .host(1)
+        .overlay(&format!("trace {} 198.51.100.9", client.name))?;
+    ensure!(
+        traced.contains("through the container gw") && traced.contains("allow-ip"),
+        "{traced}"
+    );
+    client.ns.run("ip route del 198.51.100.9")?;
     let socket = client.ns.within(|| Ok(UdpSocket::bind("[::]:9")?))?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
     // Those that must not arrive come first.

@@ -88,6 +88,12 @@ pub fn names_the_cause(bed: &Bed) -> Result<()> {
         true,
         "in the subnet of the task's address",
     )?;
+    concludes(bed, "192.0.2.9 client --port 8001", true, "stops it.")?;
+    worker
+        .ns
+        .run("iptables -I DOCKER-USER -s 192.0.2.9 -j DROP")?;
+    concludes(bed, "192.0.2.9 client --port 8001", false, "DOCKER-USER")?;
+    worker.ns.run("iptables -D DOCKER-USER 1")?;
     for (fault, repair, arrives, words) in [
         (
             "iptables -t nat -I POSTROUTING -j RETURN",

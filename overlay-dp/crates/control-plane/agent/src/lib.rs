@@ -60,7 +60,7 @@ pub use addresses::{AddressRequest, Addresses, AssignedAddresses, refuse_swarm};
 pub use agent::{AgentHandle, ContainerPolicies, FrontEnds, clean_up_after_dead_agent, run};
 pub use egress::misrouted_reply;
 pub use encryption::KeyBook;
-pub use host_firewall::bridge::closed_bridge;
+pub use host_firewall::bridge::{closed_bridge, closed_mapping};
 pub use host_firewall::container::{
     Exit as ContainerExit, check_container_exit, check_container_firewall,
 };

@@ -14,7 +14,7 @@ use crate::link::mac;
 use crate::paths::Neighbour;
 use crate::route_lookup::lookup_request;
 use crate::routes::{gateway, interfaces, mtu};
-use crate::{Error, Framing, Netlink, Result};
+use crate::{Error, Framing, Netlink, Netns, Result};
 
 /// The next hop on the way to a VTEP.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +76,15 @@ impl Netlink {
             link_mtu: link.mtu,
             route_mtu: mtu(&route),
         })
+    }
+
+    /// The gateway of the route from `src` to `dst` inside a container, if it has one. Sends nothing.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoRoute`], or [`Error::NotOurAddress`] for `src`.
+    pub async fn gateway_inside(netns: &Netns, dst: IpAddr, src: IpAddr) -> Result<Option<IpAddr>> {
+        let route = Netlink::inside(netns, |inside| async move { inside.route(dst, src).await });
+        Ok(gateway(&route.await?.attributes))
     }
 
     /// Tells the kernel that a neighbour is in use, as sending a packet to it would: the kernel

@@ -65,8 +65,6 @@ pub enum Connection {
 
 /// The place of a last step that is worth a mention, but isn't about this packet.
 pub const NOTE: &str = "note";
-/// How [`Step::says`] begins if the receiver has no socket for the packet.
-pub const NO_LISTENER: &str = "nothing listens";
 
 /// The result of a trace.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -161,6 +159,23 @@ pub struct Step {
     pub unchecked: Vec<String>,
     /// Why a connection fails here, as a clause for the conclusion. A good step may have one too, as when nothing listens.
     pub cause: Option<String>,
+    /// What kind of step it is, if the rest of the trace depends on that.
+    pub kind: Option<StepKind>,
+}
+
+/// The steps that the rest of a trace depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StepKind {
+    /// The receiver has no socket for the packet.
+    NoListener,
+    /// Policies drop it.
+    Denied,
+    /// Policies in audit mode would drop it.
+    Audited,
+    /// A kind of a later release.
+    #[serde(other)]
+    Unknown,
 }
 
 impl Step {
@@ -175,6 +190,7 @@ impl Step {
             advice: None,
             unchecked: Vec::new(),
             cause: None,
+            kind: None,
         }
     }
 
@@ -206,6 +222,13 @@ impl Step {
     pub fn cause(mut self, clause: impl Into<String>) -> Step {
         self.cause = Some(clause.into());
         self
+    }
+
+    /// Says that policies drop the packet here, for this reason.
+    pub fn denied(mut self, reason: &str) -> Step {
+        self.kind = Some(StepKind::Denied);
+        self.fails(format!("dropped: policy ({reason})"))
+            .cause(format!("policies deny it ({reason})"))
     }
 
     /// The step that stops the packet, or else the first one at which a connection fails.

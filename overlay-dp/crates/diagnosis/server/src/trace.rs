@@ -35,7 +35,7 @@ use axum::extract::State;
 use futures_util::FutureExt as _;
 use overlay_agent::peer;
 use overlay_agent::{ProgramOutcome, TableOutcome, TestRunResult};
-use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
+use overlay_api::trace::{NOTE, Protocol, Step, StepKind, Trace, TraceRequest};
 use overlay_common::counters::DropReason;
 use overlay_core::model::HostId;
 use overlay_docker::Explanation;
@@ -54,9 +54,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Timeout for a whole trace on another host.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// How the detail of a step begins if policies in audit mode would drop the packet.
-const AUDITED: &str = "audit mode: it would be dropped";
 
 /// Which of a receiving service's tasks a trace covers.
 #[derive(Clone, Copy, PartialEq)]
@@ -212,7 +209,7 @@ fn both(result: &TestRunResult) -> Vec<String> {
             .map(|it| format!("the container has resolved this address from {it}")),
     );
     let audit = result.audit.iter().filter(|_| result.policy.is_none());
-    lines.extend(audit.map(|it| format!("{AUDITED} ({it})")));
+    lines.extend(audit.map(|it| format!("audit mode: it would be dropped ({it})")));
     if result
         .programs
         .as_ref()
@@ -232,6 +229,7 @@ fn both(result: &TestRunResult) -> Vec<String> {
 fn program_step(host: &str, at: &str, result: &TestRunResult) -> Step {
     let mut step = Step::new(host, at, true, "");
     step.details = both(result);
+    step.kind = result.audit.as_ref().map(|_| StepKind::Audited);
     if result.programs.is_err() {
         step = step.unchecked(format!("the program {}", result.program));
     }

@@ -1,15 +1,18 @@
-//! Whether the host lets the containers on Docker's gateway bridge reach the outside. Docker writes those rules.
+//! Whether the host lets the containers on Docker's gateway bridge reach the outside, and be reached from there.
+//! Docker writes those rules.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
+use overlay_api::PortProtocol;
 use overlay_common::wire::PROTO_TCP;
 use overlay_host::{Netlink, Routed};
-use overlay_netfilter::firewall::{Connection, Endpoint, Nat, Route, USERS};
+use overlay_netfilter::firewall::{Connection, Endpoint, Nat, Prediction, Publisher, Route, USERS};
 use overlay_netfilter::nftables::Family;
 
-use super::inspect::{ANYWHERE, indexed, named, with_firewall};
-use super::messages::obstacle;
+use super::inspect::{ANYWHERE, indexed, interface_to, named, with_firewall};
+use super::messages::{Obstacle, obstacle};
+use crate::egress::number_of;
 
 /// What to do if Docker's own rules are gone.
 pub const RESTORE_RULES: &str =
@@ -46,16 +49,50 @@ pub async fn closed_bridge(bridge: &str, source: IpAddr) -> Result<Option<String
                 .filter(|drop| drop.stage.is_reply()),
         );
         if let Some(drop) = drops.iter().find(|drop| drop.is_certain) {
-            let found = obstacle(&to_all, drop);
-            return Ok(Some(if drop.passes_through(USERS) {
-                found.to_string()
-            } else {
-                format!("{}: unless that is intended, {RESTORE_RULES}", found.cause)
-            }));
+            return Ok(Some(on_bridge(&to_all, drop).to_string()));
         }
         let problem =
             || format!("no rule masquerades its containers' connections: {RESTORE_RULES}");
         Ok((!firewall.may_masquerade(&to_all)?).then(problem))
     })
     .await
+}
+
+/// Describes what stops a client's connections to a port of this host that Docker leads to `server`.
+///
+/// # Errors
+/// Fails if the host's routes or rules can't be read.
+pub async fn closed_mapping(
+    (protocol, port): (PortProtocol, u16),
+    client: IpAddr,
+    server: SocketAddr,
+) -> Result<Option<Obstacle>> {
+    let host = Netlink::new()?;
+    let connection = Connection {
+        protocol: number_of(protocol),
+        input: interface_to(&host, client).await?,
+        route: Route::Forward(interface_to(&host, server.ip()).await?),
+        client: Endpoint::at(client).with_port(Endpoint::CLIENT_PORT),
+        server: Endpoint::at(server.ip()).with_port(server.port()),
+        nat: Nat::Published {
+            address: None,
+            port: Some(port),
+            by: Publisher::Docker,
+        },
+    };
+    with_firewall(move |firewall| {
+        let drops = firewall.predict(&connection)?;
+        let drop = drops.iter().find(|drop| drop.is_certain);
+        Ok(drop.map(|drop| on_bridge(&connection, drop)))
+    })
+    .await
+}
+
+/// Like [`obstacle`], whose remedies are otherwise worded for our own interfaces.
+fn on_bridge(connection: &Connection, drop: &Prediction) -> Obstacle {
+    let mut found = obstacle(connection, drop);
+    if !drop.passes_through(USERS) {
+        found.remedy = format!("unless that is intended, {RESTORE_RULES}");
+    }
+    found
 }

@@ -1,6 +1,6 @@
 //! Sums a trace up in one sentence.
 
-use super::{Connection, NO_LISTENER, NOTE, Step, Trace};
+use super::{Connection, NOTE, Step, StepKind, Trace};
 
 /// The most paths that the sentence names.
 const MAX_NAMED: usize = 3;
@@ -77,7 +77,7 @@ impl Trace {
                 format!("A real connection fails, because {cause}{remedy}.")
             }
             (true, None) => format!("{passes}, but {cause}{remedy}."),
-            (true, Some(paths)) if worst.says.starts_with(NO_LISTENER) => format!(
+            (true, Some(paths)) if worst.kind == Some(StepKind::NoListener) => format!(
                 "{passes}, but connections {paths} are not accepted, because {cause}{remedy}. \
                  Redispatch, where it applies, gives them to another task."
             ),
@@ -178,9 +178,10 @@ mod tests {
     #[test]
     fn the_sentence_names_the_worst_problem_and_only_the_paths_that_differ() {
         let fine = Step::new("host1", "socket", true, "listens");
-        let deaf = Step::new("host1", "socket", true, NO_LISTENER)
+        let mut deaf = Step::new("host1", "socket", true, "")
             .cause("nothing listens")
             .advice("start it");
+        deaf.kind = Some(StepKind::NoListener);
         let lost = Step::new("host2", "port", false, "it is down");
         let ambiguous = Step::new("host1", "name", true, "").cause("it has two owners");
         for (ends, arrives, expected) in [

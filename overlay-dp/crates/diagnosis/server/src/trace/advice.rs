@@ -1,7 +1,7 @@
 //! What to do about a drop.
 
 use overlay_agent::{ContainerPort, TestRunResult};
-use overlay_api::trace::{Step, Trace};
+use overlay_api::trace::{Step, StepKind, Trace};
 use overlay_common::counters::DropReason;
 use overlay_core::model::Network;
 
@@ -11,9 +11,7 @@ const SPOOFED: [&str; 3] = ["spoofed-mac", "spoofed-ip", "spoofed-neighbour"];
 /// Completes the step at which a frame is dropped, with its cause for the conclusion.
 pub fn dropped(step: Step, reason: &str, result: &TestRunResult) -> Step {
     match &result.policy {
-        Some(policy) if reason == DropReason::Policy.name() => step
-            .fails(format!("dropped: {reason} ({policy})"))
-            .cause(format!("policies deny it ({policy})")),
+        Some(policy) if reason == DropReason::Policy.name() => step.denied(policy),
         _ => {
             let cause = format!("{} drops it as {reason}", step.host);
             step.fails(format!("dropped: {reason}")).cause(cause)
@@ -24,13 +22,8 @@ pub fn dropped(step: Step, reason: &str, result: &TestRunResult) -> Step {
 /// On a node of Kubernetes, most policies are that cluster's objects.
 pub fn point_to_kubectl(trace: &mut Trace) {
     let problems = trace.paths.iter_mut().flat_map(|path| &mut path.problem);
-    for advice in trace
-        .steps
-        .iter_mut()
-        .chain(problems)
-        .flat_map(|step| &mut step.advice)
-    {
-        if advice.ends_with("'overlay-dp policy ls'") {
+    for step in trace.steps.iter_mut().chain(problems) {
+        if let (Some(StepKind::Denied), Some(advice)) = (step.kind, &mut step.advice) {
             advice.push_str(" and 'kubectl get networkpolicy'");
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use overlay_agent::ContainerPort;
-use overlay_api::trace::{Connect, Connection, Protocol, Step, TraceRequest};
+use overlay_api::trace::{Connect, Connection, Protocol, Step, StepKind, TraceRequest};
 use overlay_core::model::HostId;
 use overlay_host::Netlink;
 use socket2::{Domain, Socket, Type};
@@ -18,7 +18,6 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::AUDITED;
 use super::resolve::LocatedEndpoint;
 use super::socket::{SOCKET, Sockets};
 use super::tap::{Sighting, Watch};
@@ -79,6 +78,7 @@ impl Attempt<'_> {
             let sockets = Sockets {
                 container: ip,
                 client: None,
+                published: None,
                 protocol: Protocol::Tcp,
                 port: self.to.port(),
             };
@@ -110,10 +110,9 @@ impl Attempt<'_> {
             "{ip} is outside the sender's networks and the cluster's hosts: --connect tries one"
         );
         ensure!(
-            !steps
+            steps
                 .iter()
-                .flat_map(|step| &step.details)
-                .any(|detail| detail.starts_with(AUDITED)),
+                .all(|step| step.kind != Some(StepKind::Audited)),
             "audit mode would record it, and suggest a policy for it: --connect tries one"
         );
         Ok(())

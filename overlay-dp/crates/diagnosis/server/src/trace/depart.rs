@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use overlay_agent::{ContainerExit, ContainerPort, check_container_exit};
 use overlay_api::findings::{Code, Finding};
-use overlay_api::trace::{NOTE, Protocol, Step, Trace, TraceRequest};
+use overlay_api::trace::{Connection, NOTE, Protocol, Step, Trace, TraceRequest};
 use overlay_core::model::{HostId, Network};
+use overlay_host::Netlink;
 
 use super::connect::Attempt;
 use super::name::{Query, Resolution};
@@ -49,7 +50,13 @@ pub async fn depart(
     let (network, port) = near.unwrap_or(&ports[0]);
     let src = of_family(&port.endpoint.ips, dst)
         .with_context(|| format!("'{from}' has no address of the family of {dst}"))?;
-    let walked = Walk::new(ctx, ask, network, port, src, dst).send().await?;
+    let mut walked = Walk::new(ctx, ask, network, port, src, dst).send().await?;
+    let router = routing_container(ctx, ports, port, (src, dst)).await;
+    if let Some(router) = router.as_ref().filter(|_| walked[0].good) {
+        let says = format!("{from} routes it through the container {router}");
+        let step = Step::new(&walked[0].host, "route", true, says);
+        walked.splice(1.., [step.unchecked(format!("the path through {router}"))]);
+    }
     // With --network, `ports` lacks the container's other networks.
     let mut siblings = ctx.ports().await?;
     siblings.retain(|other| other.netns == port.netns || other.endpoint.name == port.endpoint.name);
@@ -80,6 +87,18 @@ pub async fn depart(
         })
         .await;
     }
+    // Only that container's host knows its options, but the real connection shows whether they suffice.
+    if let Some((router, last)) = router.zip(steps.last_mut())
+        && last.at == "route"
+        && connection != Some(Connection::Established)
+    {
+        let cause = format!(
+            "{from} routes it through {router}, whose packets from other addresses are dropped as spoofed unless it has the option allow-ip"
+        );
+        *last = last.clone().cause(cause).advice(format!(
+            "give {router} --allow-ip, or with Docker the driver-opt overlay-dp.allow-ip, for a prefix that has {dst}"
+        ));
+    }
     if is_unready && Step::worst(&steps).is_none() {
         let cause = format!("{from} can't resolve {to}, because none of its tasks is ready");
         steps[0] = steps[0].clone().cause(cause).advice(
@@ -100,6 +119,22 @@ pub async fn depart(
     };
     trace.conclude();
     Ok(trace)
+}
+
+/// The name of the container that is the gateway of the sender's route, if it is one.
+async fn routing_container(
+    ctx: &Ctx,
+    ports: &[(Network, ContainerPort)],
+    port: &ContainerPort,
+    (src, dst): (IpAddr, IpAddr),
+) -> Option<String> {
+    // `check_sender` reports a container whose routes can't be read.
+    let netns = port.open_container(&Netlink::new().ok()?).await.ok()?;
+    let via = Netlink::gateway_inside(&netns, dst, src).await.ok()??;
+    let mut networks = ports.iter().map(|(network, _)| network);
+    let network = networks.find(|network| network.offset_of(via).is_some())?;
+    let found = resolve::tasks_at(ctx, network, &[via]).await.pop()?;
+    (!found.endpoint.router).then_some(found.endpoint.name)
 }
 
 /// Adds the sender's own routes and rules to the first of the steps.

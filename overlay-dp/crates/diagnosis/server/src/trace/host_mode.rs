@@ -52,7 +52,7 @@ pub async fn trace(ctx: &Ctx, ask: &TraceRequest, client: IpAddr, passes: bool) 
         ask.port
     );
     let step = Step::new(&node.name, "host", named.is_some(), &says)
-        .unchecked("Docker's path to the task");
+        .unchecked("the rest of Docker's path to the task");
     let (mut steps, mut paths) = (Vec::new(), Vec::new());
     match addresses.iter().find(|address| address.contains(client)) {
         Some(own) => steps.push(
@@ -95,6 +95,7 @@ async fn sockets(ctx: &Ctx, ask: &TraceRequest, client: IpAddr, task: &HostModeT
                 let sockets = Sockets {
                     container,
                     client: Some(client),
+                    published: Some(ask.port),
                     protocol: ask.protocol,
                     port: task.target,
                 };

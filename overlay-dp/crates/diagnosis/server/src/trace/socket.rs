@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use overlay_agent::{ContainerPort, peer};
-use overlay_api::trace::{NO_LISTENER, Protocol, Step};
+use overlay_agent::{ContainerPort, closed_mapping, peer};
+use overlay_api::trace::{Protocol, Step, StepKind};
 use overlay_common::resolver::{AGENT, DOCKER};
 use overlay_core::model::HostId;
 use overlay_host::Netlink;
@@ -32,6 +32,8 @@ pub struct Sockets {
     pub container: IpAddr,
     /// The client, if Docker forwards its packets to the interface by which the receiver reaches it.
     pub client: Option<IpAddr>,
+    /// The host's port that such a client connects to.
+    pub published: Option<u16>,
     /// The packet's protocol.
     pub protocol: Protocol,
     /// The packet's destination port.
@@ -47,7 +49,7 @@ impl Sockets {
         peer::request(&ctx.cluster, host, &Question::Sockets(self), PATIENCE).await
     }
 
-    /// Reads them in a container of this host.
+    /// Reads them in a container of this host, unless its firewall keeps the client from getting there.
     pub async fn read_here(self, ctx: &Ctx) -> Result<Step> {
         let mut ports = ctx.ports().await?.into_iter();
         let port = ports.find(|port| port.endpoint.ips.contains(&self.container));
@@ -57,6 +59,14 @@ impl Sockets {
             None => None,
         };
         let to = SocketAddr::new(own.unwrap_or(self.container), self.port);
+        let published = self.protocol.port_protocol().zip(self.published);
+        if let Some((published, client)) = published.zip(self.client)
+            && port.bridge_ips().contains(&to.ip())
+            && let Some(found) = closed_mapping(published, client, to).await?
+        {
+            let step = Step::new(&ctx.cluster.me().name, "host", false, found.cause);
+            return Ok(step.advice(found.remedy));
+        }
         Ok(step(ctx, &port, self.protocol, to).await)
     }
 }
@@ -236,12 +246,9 @@ impl Delivery<'_> {
                 "correct the port or the protocol".to_owned(),
             ),
         };
-        let mut step = Step::new(
-            host,
-            SOCKET,
-            true,
-            format!("{NO_LISTENER} on {to}/{}", protocol_name(is_tcp)),
-        );
+        let says = format!("nothing listens on {to}/{}", protocol_name(is_tcp));
+        let mut step = Step::new(host, SOCKET, true, says);
+        step.kind = Some(StepKind::NoListener);
         step.details
             .extend((!all.is_empty()).then(|| format!("its listeners: {all}")));
         step.cause(cause).advice(advice)

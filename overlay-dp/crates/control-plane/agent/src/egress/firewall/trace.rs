@@ -115,8 +115,7 @@ pub async fn step(here: &str, rules: &Rules, departure: &Departure) -> Result<St
         }
     };
     if let Some(denial) = departure.denial.as_ref().filter(|_| hook == Hook::Forward) {
-        let step = step(false, &format!("dropped: policy ({denial})"))
-            .cause(format!("policies deny it ({denial})"));
+        let step = step(false, "").denied(denial);
         return Ok(step.advice("a policy of the sender must allow it: see 'overlay-dp policy ls'"));
     }
     let passes = match &output {

@@ -26,11 +26,8 @@ impl Walk<'_> {
             return Ok(self.ingress_exit().await?.map(|step| vec![step]));
         };
         if let Some(denial) = exit.denial {
-            let step = self.step("route", false, format!("dropped: policy ({denial})"));
-            return Ok(Some(vec![
-                step.cause(format!("policies deny it ({denial})"))
-                    .advice(advice::about("policy")),
-            ]));
+            let step = self.step("route", false, "").denied(&denial);
+            return Ok(Some(vec![step.advice(advice::about("policy"))]));
         }
         let mut says = format!(
             "{} is outside the network: Docker routes the packet",
