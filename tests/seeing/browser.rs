@@ -135,3 +135,12 @@ impl Page {
         })
     }
 }
+
+/// JavaScript that tells whether a table has a row with all these words.
+pub fn has_row(table: &str, words: &[&str]) -> String {
+    format!(
+        "[...document.querySelectorAll('#{table} tr')].some(r => {}.every(w => \
+         r.innerText.includes(w)))",
+        json!(words)
+    )
+}

@@ -7,11 +7,12 @@
 //! ```
 
 mod all_hosts;
-mod browser;
+pub mod browser;
 mod capture;
 mod findings;
 mod metrics;
 mod page;
+mod page_incidents;
 mod page_picture;
 mod page_services;
 mod top;
@@ -22,4 +23,4 @@ mod trace_services;
 use crate::BIN;
 
 /// Where the agents of these tests listen.
-const WEB: &str = "127.0.0.1:9478";
+pub const WEB: &str = "127.0.0.1:9478";

@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use overlay_lab::{Container, Lab, LabSpec, Load, Overlay, iperf3, require_program, test};
 use serde_json::json;
 
-use crate::seeing::browser::Page;
-use crate::seeing::{BIN, WEB, page_services};
+use crate::seeing::browser::{Page, has_row};
+use crate::seeing::{BIN, WEB, page_incidents, page_services};
 
 #[test]
 fn the_status_page_shows_the_cluster_and_follows_it() {
@@ -26,20 +26,14 @@ fn the_status_page_shows_the_cluster_and_follows_it() {
         shows_rates(&mut page, &overlay)?;
         page_services::shows_services_and_connections(&mut page, lab, overlay.c(1))?;
         page_services::fifty_services_stay_legible(&mut page)?;
+        page_incidents::scripted_incidents_are_shown_truly(&mut page)?;
+        page_incidents::the_keyboard_selects_in_the_picture(&mut page)?;
+        page_incidents::a_frozen_agents_rates_are_unknown(&mut page, &overlay.agents[1])?;
         text_stays_text(&mut page)?;
         fits_a_phone(&mut page)?;
         ensure!(page.complaints.is_empty(), "{:?}", page.complaints);
         follows_the_agent_through_a_restart(&mut page, lab, overlay)
     });
-}
-
-/// JavaScript that tells whether a table has a row with all these words.
-pub fn has_row(table: &str, words: &[&str]) -> String {
-    format!(
-        "[...document.querySelectorAll('#{table} tr')].some(r => {}.every(w => \
-         r.innerText.includes(w)))",
-        json!(words)
-    )
 }
 
 fn shows_endpoints_and_hosts(page: &mut Page, overlay: &Overlay) -> Result<()> {
@@ -127,6 +121,7 @@ fn fits_a_phone(page: &mut Page) -> Result<()> {
         "the page is as wide as the screen",
         "document.documentElement.scrollWidth <= 360 && window.innerWidth === 360",
     )?;
+    page_incidents::a_findings_text_is_on_the_screen(page)?;
     for scheme in ["dark", "light"] {
         let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         page.call(

@@ -2,7 +2,7 @@
 [
   () => showConnections(),
   () => byId('only-denied').click(),
-  () => byId('connections').querySelector('g').dispatchEvent(new Event('click')),
+  () => byId('connections').querySelector('g').dispatchEvent(new Event('click', { bubbles: true })),
 ].map((step) => {
   step();
   const all = (selector) => [...byId('connections').querySelectorAll(selector)];

@@ -7,8 +7,7 @@ use anyhow::{Result, ensure};
 use overlay_lab::{Container, Lab, Teller, Told, wait_until};
 use serde_json::json;
 
-use super::browser::Page;
-use super::page::has_row;
+use super::browser::{Page, has_row};
 
 /// The server is on the other host, which therefore has the record.
 pub fn shows_services_and_connections(
@@ -84,6 +83,10 @@ fn shows_an_incident(page: &mut Page, lab: &Lab, client: &Container) -> Result<(
     page.wait(
         "an enforced policy has a line",
         "[...document.querySelectorAll('#connections path.policy')].some(line => line.textContent.startsWith('api to db, tcp 5432'))",
+    )?;
+    page.wait(
+        "it denies what only policies in audit mode allow",
+        "document.querySelector('#connections path.denied')?.textContent.match(/^test.1 to db, .*tcp 80.*: denied$/) != null",
     )
 }
 
@@ -96,7 +99,7 @@ pub fn fifty_services_stay_legible(page: &mut Page) -> Result<()> {
             number / 5
         ),
     };
-    let edge = |from: String, to, port: usize| json!({"network": "shared", "from": from, "to": name(to), "traffic": format!("tcp {port}"), "allowed": port != 33, "seen": true});
+    let edge = |from: String, to, port: usize| json!({"network": "shared", "from": from, "to": name(to), "traffic": format!("tcp {port}"), "allowed": port != 33, "enforced": false});
     let mut edges = vec![edge("outside".to_owned(), 0, 443)];
     for to in 1..50 {
         // In each stack, a front end calls an API, which calls three servers. The first of these calls back.
@@ -109,7 +112,7 @@ pub fn fifty_services_stay_legible(page: &mut Page) -> Result<()> {
         edges.extend((to % 5 == 2).then(|| edge(name(to), first, 80)));
     }
     let measured = page.value(&format!(
-        "connections = {}; {}",
+        "connections = {}; failingServices.clear(); {}",
         json!({"edges": edges}),
         include_str!("page_services.js")
     ))?;
@@ -118,6 +121,6 @@ pub fn fifty_services_stay_legible(page: &mut Page) -> Result<()> {
         measured == json!([view(51, 60, 10), view(2, 1, 0), view(2, 1, 0)]),
         "{measured:#}"
     );
-    page.value("byId('only-denied').click(); focused = null; showConnections()")
+    page.value("focused = null; byId('only-denied').click()")
         .map(drop)
 }

@@ -5,6 +5,7 @@
 //!                                               └─ host3: a worker, which joins after the installation
 //! ```
 
+mod page;
 mod prometheus;
 mod self_test;
 mod trace;

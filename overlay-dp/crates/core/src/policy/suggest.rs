@@ -81,6 +81,29 @@ impl Connection {
         !has_match(PolicyAction::Deny) && (is_open || has_match(PolicyAction::Allow))
     }
 
+    /// Whether the policies that are enforced now drop it, at either end. The arguments are those of
+    /// [`Connection::would_pass`].
+    pub fn is_denied(
+        &self,
+        policies: &[PolicyRule],
+        mut default: DefaultAction,
+        endpoints: &[&Endpoint],
+    ) -> bool {
+        if default == DefaultAction::Audit {
+            default = DefaultAction::Allow;
+        }
+        let enforced = || policies.iter().filter(|rule| !rule.audit);
+        let drops = |end: &Connection| !end.would_pass(enforced(), default, endpoints);
+        let mut other = self.clone();
+        std::mem::swap(&mut other.subject, &mut other.peer);
+        other.direction = match self.direction {
+            PolicyDirection::Ingress => PolicyDirection::Egress,
+            PolicyDirection::Egress => PolicyDirection::Ingress,
+        };
+        let has_policies = matches!(self.peer, Selector::Service(_) | Selector::Container(_));
+        drops(self) || has_policies && drops(&other)
+    }
+
     /// Widens this one to include the next one in order, unless that would allow anything else.
     fn absorb(&mut self, next: &Connection) -> bool {
         if (&self.subject, self.direction, &self.peer)
@@ -216,6 +239,39 @@ mod tests {
             &[]
         ));
         assert!(!range.would_pass([&deny], DefaultAction::Allow, &[]));
+    }
+
+    #[test]
+    fn only_enforced_policies_deny_a_connection() {
+        let seen = to_db("service:web", Some(Tcp), "80");
+        let rule = |port, direction, action, audit| PolicyRule {
+            direction,
+            action,
+            audit,
+            ..to_db("service:web", Some(Tcp), port).rule()
+        };
+        let (allow, deny) = (PolicyAction::Allow, PolicyAction::Deny);
+        let (ingress, egress) = (PolicyDirection::Ingress, PolicyDirection::Egress);
+        for (rules, expected) in [
+            (vec![], false),
+            (vec![rule("80", ingress, deny, true)], false),
+            (vec![rule("80", ingress, deny, false)], true),
+            (vec![rule("80", egress, deny, false)], true),
+            (vec![rule("80", egress, allow, false)], false),
+            (vec![rule("81", egress, allow, false)], true),
+            // A policy in audit mode opens nothing.
+            (
+                vec![
+                    rule("80", ingress, allow, true),
+                    rule("81", ingress, allow, false),
+                ],
+                true,
+            ),
+        ] {
+            let is_denied = seen.is_denied(&rules, DefaultAction::Audit, &[]);
+            assert_eq!(is_denied, expected, "{rules:?}");
+        }
+        assert!(seen.is_denied(&[], DefaultAction::Deny, &[]));
     }
 
     #[test]

@@ -58,10 +58,12 @@ const FRESH: Duration = Duration::from_secs(1);
 const ALL_HOSTS_FRESH: Duration = Duration::from_secs(4);
 
 /// The page's files, each with its path and its media type.
-const FILES: [(&str, &str, &str); 5] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html", include_str!("web/index.html")),
     ("/style.css", "text/css", include_str!("web/style.css")),
     ("/page.js", SCRIPT, include_str!("web/page.js")),
+    ("/requests.js", SCRIPT, include_str!("web/requests.js")),
+    ("/findings.js", SCRIPT, include_str!("web/findings.js")),
     ("/services.js", SCRIPT, include_str!("web/services.js")),
     ("/picture.js", SCRIPT, include_str!("web/picture.js")),
 ];
@@ -265,11 +267,7 @@ mod tests {
         ] {
             assert!(!page.contains(inline), "{inline}");
         }
-        let script = concat!(
-            include_str!("web/page.js"),
-            include_str!("web/services.js"),
-            include_str!("web/picture.js")
-        );
+        let script = super::FILES.map(|(.., text)| text).concat();
         for unsafe_way in [
             "innerHTML",
             "outerHTML",

@@ -22,6 +22,8 @@ pub struct Connections {
     edges: Vec<Edge>,
     /// Why some may be missing.
     incomplete: BTreeSet<String>,
+    /// Whether a host has not answered.
+    lacks_hosts: bool,
 }
 
 /// A kind of connection.
@@ -32,21 +34,21 @@ struct Edge {
     to: Selector,
     /// Such as `tcp 80`.
     traffic: String,
-    /// Whether it would pass if all policies were enforced.
+    /// Whether it passes, and would do so if all policies were enforced.
     allowed: bool,
-    /// Whether audit mode has recorded it. Otherwise an enforced policy allows it.
-    seen: bool,
+    /// Whether enforced policies decide that. Otherwise audit mode has recorded it, and drops nothing.
+    enforced: bool,
 }
 
 impl Edge {
-    fn new(network: String, rule: PolicyRule, allowed: bool, seen: bool) -> Edge {
+    fn new(network: String, rule: PolicyRule, (allowed, enforced): (bool, bool)) -> Edge {
         Edge {
             network,
             traffic: rule.traffic(),
             from: rule.from,
             to: rule.to,
             allowed,
-            seen,
+            enforced,
         }
     }
 }
@@ -60,6 +62,7 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
     for (host, records) in hosts {
         if let Err(error) = &records {
             all.incomplete.insert(format!("{host}: {error:#}"));
+            all.lacks_hosts = true;
         }
         for (vni, AuditRecord { connections, gaps }) in records.unwrap_or_default() {
             seen.entry(vni).or_default().extend(connections);
@@ -81,13 +84,12 @@ pub async fn gather(ctx: &Ctx) -> Result<Connections> {
             rules.push((policy.vni, policy.rule.clone()));
         }
     });
-    // Enforced policies record nothing, so the picture shows what they allow.
-    let enforced = rules
-        .iter()
-        .filter(|(_, rule)| !rule.audit && rule.action == PolicyAction::Allow);
-    all.edges.extend(
-        enforced.map(|(vni, rule)| Edge::new(ctx.network_name(*vni), rule.clone(), true, false)),
-    );
+    // Enforced policies record nothing, so the picture shows what they allow and deny.
+    for (vni, rule) in rules.iter().filter(|(_, rule)| !rule.audit) {
+        let verdict = (rule.action == PolicyAction::Allow, true);
+        let edge = Edge::new(ctx.network_name(*vni), rule.clone(), verdict);
+        all.edges.push(edge);
+    }
     for (vni, connections) in seen {
         let own = rules
             .iter()
@@ -115,13 +117,17 @@ async fn edges(
         })
     };
     connections.retain(|connection| !(connection.is_for_lookups && has_names(&connection.subject)));
-    let (passing, others): (Vec<_>, Vec<_>) = connections
-        .into_iter()
-        .partition(|connection| connection.would_pass(&rules, default, &endpoints));
+    let mut by_verdict = BTreeMap::<_, Vec<_>>::new();
+    for connection in connections {
+        let is_denied = connection.is_denied(&rules, default, &endpoints);
+        let allowed = !is_denied && connection.would_pass(&rules, default, &endpoints);
+        let same = by_verdict.entry((allowed, is_denied)).or_default();
+        same.push(connection);
+    }
     let mut edges = Vec::new();
-    for (allowed, connections) in [(true, passing), (false, others)] {
+    for (verdict, connections) in by_verdict {
         for connection in suggest(connections) {
-            edges.push(Edge::new(network.clone(), connection.rule(), allowed, true));
+            edges.push(Edge::new(network.clone(), connection.rule(), verdict));
         }
     }
     edges

@@ -55,7 +55,11 @@ pub async fn gather(ctx: &Ctx) -> Vec<HostHealth> {
                 ..HostHealth::default()
             })
         });
-    named.collect()
+    let mut all = Vec::from_iter(named);
+    for finding in all.iter_mut().flat_map(|host| &mut host.findings) {
+        finding.remedy = finding.further_remedy().unwrap_or_default().to_owned();
+    }
+    all
 }
 
 /// This host's part, for the page of the host `requester`.

@@ -1,9 +1,6 @@
 // The status page. What the agent sends is inserted as text, never as HTML.
 'use strict';
 
-const EVERY_MS = 2000;
-/** The same for what all hosts are asked for. */
-const ALL_HOSTS_EVERY_MS = 5000;
 const MOST_ROWS = 500;
 const SVG = document.getElementById("topology").namespaceURI;
 const byId = (id) => document.getElementById(id);
@@ -11,7 +8,6 @@ const byId = (id) => document.getElementById(id);
 let last = null;      // the previous overview, for rates
 let now = null;       // the one on display
 let seen = null;      // endpoints that were there before
-let failing = 0;
 
 function make(tag, text, className) {
   const element = document.createElement(tag);
@@ -27,11 +23,19 @@ function draw(tag, attributes, text) {
   return element;
 }
 
+/** Replaces an element's children. That would clear a selection in them, so they stay until it ends, marked as old. */
+function update(element, children) {
+  const isSame = element.childNodes.length === children.length && children.every((child, index) => child.isEqualNode(element.childNodes[index]));
+  const isSelected = !getSelection().isCollapsed && getSelection().containsNode(element, true);
+  element.classList.toggle('old', !isSame && isSelected);
+  if (!isSame && !isSelected) element.replaceChildren(...children);
+}
+
 function fill(id, header, rows) {
   const head = make('tr');
   for (const title of header) head.append(make('th', title));
   const body = rows.length ? rows : [row(['nothing yet'])];
-  byId(id).replaceChildren(head, ...body);
+  update(byId(id), [head, ...body]);
 }
 
 function row(cells) {
@@ -81,7 +85,7 @@ function showFacts(o) {
     ['Drops here', drops, drops ? 'warn' : ''],
     ['Agent', s.version + ', up ' + duration(s.uptime_s)],
   ];
-  byId('facts').replaceChildren(...facts.map(([name, value, className]) => {
+  update(byId('facts'), facts.map(([name, value, className]) => {
     const fact = make('div');
     fact.append(make('dt', name), make('dd', value, className));
     return fact;
@@ -147,7 +151,7 @@ function showTopology(o) {
   });
   const svg = byId('topology');
   svg.setAttribute('viewBox', '0 0 ' + width + ' ' + height);
-  svg.replaceChildren(...parts);
+  update(svg, parts);
 }
 
 function showLatency(o) {
@@ -224,61 +228,20 @@ function showTables(o) {
   fill('counters', ['What', 'Frames', 'Now'], changed(o.status.stats, last && last.status.stats));
 }
 
-function show() {
+function onOverview(next) {
+  // The agent repeats its response for a second.
+  if (next.at_ms === now?.at_ms) return;
+  [last, now] = [now, next];
+  rememberTasks(now);
   showFacts(now);
   showTopology(now);
   showLatency(now);
   showEndpoints(now);
-  showServices(now);
+  showHealth();
   showTables(now);
 }
 
-async function look() {
-  try {
-    const answer = await fetch('api/overview', { signal: AbortSignal.timeout(10000) });
-    const overview = await answer.json();
-    if (!answer.ok) throw new Error(overview.error ?? answer.status);
-    if (!now || overview.at_ms !== now.at_ms) { last = now; now = overview; show(); }
-    failing = 0;
-    byId('live').textContent = 'live, ' + new Date(now.at_ms).toLocaleTimeString();
-    byId('live').className = '';
-  } catch (error) {
-    failing += 1;
-    byId('live').textContent = 'the agent does not answer' + (now ? ' since ' + new Date(now.at_ms).toLocaleTimeString() : '') + ': ' + error.message;
-    byId('live').className = 'stale';
-  }
-}
-
-async function forever() {
-  for (;;) {
-    if (!document.hidden) await look();
-    await new Promise((done) => setTimeout(done, EVERY_MS * Math.min(1 + failing, 5)));
-  }
-}
-
-async function follow(path, onResponse, onError) {
-  for (;;) {
-    try {
-      if (!document.hidden) {
-        const response = await fetch(path, { signal: AbortSignal.timeout(15000) });
-        const body = await response.json();
-        if (!response.ok) throw new Error(body.error ?? response.status);
-        onResponse(body);
-      }
-    } catch (error) {
-      onError(error.message);
-    }
-    await new Promise((done) => setTimeout(done, ALL_HOSTS_EVERY_MS));
-  }
-}
-
 byId('filter').addEventListener('input', () => { if (now) showEndpoints(now); });
-for (const id of ['service-filter', 'grouping', 'only-denied']) {
-  byId(id).addEventListener('input', () => {
-    if (now) showServices(now);
-    if (connections) showConnections();
-  });
-}
-forever();
-follow('api/health', onHealth, (message) => { byId('finding-count').textContent = '(unknown: ' + message + ')'; });
-follow('api/connections', onConnections, (message) => showGaps([message]));
+for (const id of ['service-filter', 'grouping', 'only-denied']) byId(id).addEventListener('input', showHealth);
+byId('connections').addEventListener('keydown', onPictureKey);
+byId('connections').addEventListener('click', (event) => toggleEnd(event.target.closest('g')));

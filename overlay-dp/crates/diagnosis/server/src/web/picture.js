@@ -5,7 +5,11 @@ const [BOX_WIDTH, TIER_GAP, ROW_GAP, LINE_HEIGHT, MARGIN] = [180, 56, 10, 14, 10
 /** The characters in one line of a box. */
 const [NAME_LENGTH, PORTS_LENGTH] = [22, 26];
 
+/** The classes of lines with their meanings, the strictest first. */
+const VERDICTS = { denied: 'denied', bad: 'would be denied', good: 'allowed', policy: 'allowed by a policy, or published' };
+
 let connections = null;  // the last response
+let drawn = null;        // what the picture shows, as JSON
 let focused = null;      // the end whose connections alone are shown
 
 /** An end's name, without the kind that policies put before it. */
@@ -14,7 +18,7 @@ function endName(end) {
 }
 
 function strictest(edges) {
-  return edges.find((edge) => !edge.allowed) ?? edges.find((edge) => edge.seen) ?? edges[0];
+  return Object.keys(VERDICTS).map((kind) => edges.find((edge) => lineClass(edge) === kind)).find(Boolean);
 }
 
 /** Joins pieces to lines of at most `length` characters, and splits those that are longer. */
@@ -27,9 +31,9 @@ function wrapped(pieces, length) {
   return lines;
 }
 
-/** Makes a box for each end, and divides them into the parts that are connected. */
-function connectedParts(lines) {
-  const boxes = new Map();
+/** Makes a box for each end of a line and for each of `ends`, and divides them into the parts that are connected. */
+function connectedParts(lines, ends) {
+  const boxes = new Map(ends.map((end) => [end, { end, lines: [] }]));
   for (const line of lines) {
     for (const end of [line.from, line.to]) if (!boxes.has(end)) boxes.set(end, { end, lines: [] });
     for (const end of new Set([line.from, line.to])) boxes.get(end).lines.push(line);
@@ -108,7 +112,8 @@ function layOut(boxes, lines) {
 }
 
 function lineClass(edge) {
-  return !edge.allowed ? 'bad' : edge.seen ? 'good' : 'policy';
+  if (edge.enforced) return edge.allowed ? 'policy' : 'denied';
+  return edge.allowed ? 'good' : 'bad';
 }
 
 /** The lines of a box's text, each with its class: the name, and the ports that its clients use. */
@@ -120,17 +125,29 @@ function boxText(box) {
 }
 
 function drawBox({ end, x, y, height, text }) {
-  const box = draw('g', { tabindex: 0, role: 'button', 'aria-pressed': end === focused, 'data-end': end });
+  const box = draw('g', { tabindex: 0, role: 'button', 'aria-pressed': end === focused, 'data-end': end, class: failingServices.has(end) ? 'failing' : '' });
   box.append(draw('title', {}, endName(end)), draw('rect', { x, y: y - height / 2, width: BOX_WIDTH, height, rx: 5 }),
     ...text.map(([words, kind], index) => draw('text', { x: x + 7, y: y - height / 2 + 3 + (index + 1) * LINE_HEIGHT, class: kind }, words)));
-  const toggle = () => {
-    focused = end === focused ? null : end;
-    showConnections();
-    byId('connections').querySelector('[aria-pressed=true]')?.focus();
-  };
-  box.addEventListener('click', toggle);
-  box.addEventListener('keydown', (event) => { if (event.key === 'Enter') toggle(); });
   return box;
+}
+
+/** Selects the end of a box, or clears the selection if that has it. */
+function toggleEnd(box) {
+  if (!box) return;
+  focused = box.dataset.end === focused ? null : box.dataset.end;
+  showConnections();
+}
+
+function onPictureKey(event) {
+  const box = event.target.closest('g');
+  if (event.key === 'Escape') {
+    focused = null;
+    showConnections();
+  } else if (box && ['Enter', ' '].includes(event.key)) {
+    // Space would also scroll the page.
+    event.preventDefault();
+    toggleEnd(box);
+  }
 }
 
 /** The line, and the arrowhead at its server. */
@@ -146,8 +163,8 @@ function drawLine(line) {
   const kind = lineClass(strictest(line.edges));
   const path = draw('path', { d: stops ? curves.join('') : `M${client.x + BOX_WIDTH - 30} ${top}c0 -12 20 -12 20 0`, class: kind });
   const traffic = [...new Set(line.edges.map((edge) => edge.traffic))].join(', ');
-  const verdict = { good: 'allowed', bad: 'would be denied', policy: 'allowed by a policy, or published' }[kind];
-  path.append(draw('title', {}, `${endName(line.from)} to ${endName(line.to)}, ${traffic}: ${verdict}`));
+  path.classList.toggle('old', line.edges.every((edge) => edge.isOld));
+  path.append(draw('title', {}, `${endName(line.from)} to ${endName(line.to)}, ${traffic}: ${VERDICTS[kind]}`));
   if (!stops) return [path];
   const [x, back] = server.tier > client.tier ? [server.x, -7] : [server.x + BOX_WIDTH, 7];
   const y = server.y + shift;
@@ -177,40 +194,42 @@ function allEdges() {
   const ends = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
   for (const edge of edges) if (edge.from === 'outside') ends.delete(edge.to);
   const published = (now?.services ?? []).filter((service) => ends.has('service:' + service.name)).flatMap((service) =>
-    service.publish.map((port) => ({ network: service.network, from: 'outside', to: 'service:' + service.name, traffic: port.protocol + ' ' + port.port, allowed: true })));
+    service.publish.map((port) => ({ network: service.network, from: 'outside', to: 'service:' + service.name, traffic: port.protocol + ' ' + port.port, allowed: true, enforced: true })));
   return [...edges, ...published];
 }
 
+function edgeKey(edge) {
+  return [edge.network, edge.from, edge.to, edge.traffic].join(' ');
+}
+
 function showConnections() {
+  const onlyDenied = byId('only-denied').checked;
   // A connection needs the policies of both ends.
-  const kinds = grouped(allEdges(), (edge) => [edge.network, edge.from, edge.to, edge.traffic].join(' '));
-  let edges = kinds.map(([, same]) => strictest(same))
-    .filter((edge) => matchesFilter(endName(edge.from), endName(edge.to), edge.network) && !(edge.allowed && byId('only-denied').checked));
+  let edges = grouped(allEdges(), edgeKey).map(([, same]) => strictest(same))
+    .filter((edge) => matchesFilter(endName(edge.from), endName(edge.to), edge.network) && !(edge.allowed && onlyDenied));
   const own = edges.filter((edge) => [edge.from, edge.to].includes(focused));
   if (own.length) edges = own;
-  const lines = grouped(edges, (edge) => [edge.allowed, edge.from, edge.to].join(' ')).map(([, same]) => ({ ...same[0], edges: same }));
-  const pictures = connectedParts(lines).map(drawPart);
+  // A failing service has a box even if its records were lost with its host.
+  const failing = [...failingServices].filter((end) => !own.length && !onlyDenied && matchesFilter(endName(end))).sort(byName);
+  // Drawing again would take the tooltips away.
+  const shown = JSON.stringify([edges, failing, [...failingServices].sort(), focused, connections.edges.length]);
+  if (shown === drawn) return;
+  drawn = shown;
+  const lines = grouped(edges, (edge) => [edge.allowed || lineClass(edge), edge.from, edge.to].join(' ')).map(([, same]) => ({ ...same[0], edges: same }));
+  const pictures = connectedParts(lines, failing).map(drawPart);
   const empty = connections.edges.length ? 'None match.' : "None are recorded. 'overlay-dp policy default NETWORK audit' begins that, and drops nothing.";
-  byId('connections').replaceChildren(...(pictures.length ? pictures : [make('p', empty, 'note')]));
-  markFailing();
+  const active = document.activeElement.dataset?.end;
+  byId('connections').replaceChildren(...pictures, ...(lines.length ? [] : [make('p', empty, 'note')]));
+  [...byId('connections').querySelectorAll('g')].find((box) => box.dataset.end === active)?.focus({ preventScroll: true });
 }
-
-function markFailing() {
-  for (const box of byId('connections').querySelectorAll('g')) box.classList.toggle('failing', failingServices.has(box.dataset.end));
-}
-
-function showGaps(gaps) {
-  byId('gaps').hidden = !gaps.length;
-  byId('gaps').textContent = 'Connections may be missing. ' + gaps.slice(0, 5).join(' · ') + (gaps.length > 5 ? ' · …' : '');
-}
-
-let drawn = null;
 
 function onConnections(next) {
-  showGaps(next.incomplete);
-  connections = next;
-  // Drawing again would take the focus and the tooltips away.
-  const edges = JSON.stringify(allEdges());
-  if (edges !== drawn) showConnections();
-  drawn = edges;
+  const gaps = next.incomplete;
+  byId('gaps').hidden = !gaps.length;
+  byId('gaps').textContent = 'Connections may be missing. ' + gaps.slice(0, 5).join(' · ') + (gaps.length > 5 ? ' · …' : '');
+  // Each host has the records of its own tasks, so they stay while one doesn't answer.
+  const current = new Set(next.edges.map(edgeKey));
+  const missing = next.lacks_hosts && connections ? connections.edges.filter((edge) => !current.has(edgeKey(edge))) : [];
+  connections = { edges: [...next.edges, ...missing.map((edge) => ({ ...edge, isOld: true }))] };
+  showConnections();
 }

@@ -1,4 +1,4 @@
-// The findings and the services. It uses the helpers of page.js. Names are inserted as text.
+// The table of services. It uses the helpers of page.js. Names are inserted as text.
 'use strict';
 
 /** A service counts as failing if more than this share of its new connections fail. */
@@ -6,7 +6,10 @@ const FAILING_SHARE = 0.01;
 
 let health = null;           // each host's findings and counters
 let connectionRates = null;  // by service: the accepted and the failed connections per second
+let uncounted = [];          // the hosts whose connections those rates lack
 let failingServices = new Set();  // as the picture names them
+const lastTasks = new Map();      // by host id: its tasks when it was last alive
+const usedServices = new Set();   // the names of those that have had a task, in lower case
 
 const byName = new Intl.Collator(undefined, { numeric: true }).compare;
 
@@ -33,10 +36,13 @@ function onHealth(next) {
   const before = new Map((health ?? []).map((host) => [host.host, host]));
   // The agent repeats its response for a few seconds.
   if (health && next.every((host) => host.at_ms === before.get(host.host)?.at_ms)) return;
-  connectionRates = health && new Map();
+  [connectionRates, uncounted] = [health && new Map(), []];
   for (const host of next) {
     const old = before.get(host.host);
-    if (!old || old.error || host.at_ms <= old.at_ms) continue;
+    if (!old || old.error || host.at_ms <= old.at_ms) {
+      uncounted.push(host.host);
+      continue;
+    }
     const counts = new Map(Object.entries(old.connections));
     for (const [name, own] of Object.entries(host.connections)) {
       const rates = own.map((count, kind) => 1000 * Math.max(0, count - (counts.get(name)?.[kind] ?? 0)) / (host.at_ms - old.at_ms));
@@ -44,81 +50,105 @@ function onHealth(next) {
     }
   }
   health = next;
-  showFindings();
-  if (now) showServices(now);
+  showHealth();
 }
 
-/** Shows a finding that several hosts have only once. */
-function showFindings() {
-  // The managers report a host that is down, and its missing response would say the same again.
-  const isReported = (host) => health.some((other) => other.findings.some((finding) => finding.subject === host.host));
-  const all = health.flatMap((host) => [
-    ...host.findings.map((finding) => ({ ...finding, on: host.host })),
-    ...(host.error && !isReported(host) ? [{ level: 'warning', code: '', subject: host.host, problem: 'its findings are unknown: ' + host.error, on: '' }] : []),
-  ]);
-  const rows = grouped(all, (finding) => [finding.level, finding.code, finding.subject, finding.problem].join(' ')).map(([, same]) => {
-    const [{ level, code, subject, problem, remedy }] = same;
-    const text = make('td', problem);
-    // The problem has the remedy for the case at hand after a colon, if it has one.
-    if (remedy && !problem.includes(': ')) text.append(make('small', remedy));
-    return row([make('td', level, level === 'fault' ? 'bad' : 'warn'), make('td', code, 'code'), same.map((finding) => finding.on).sort(byName).join(' '), subject, text]);
-  });
-  fill('findings', ['Level', 'Code', 'Seen on', 'Subject', 'Problem'], rows.slice(0, MOST_ROWS));
-  byId('findings').hidden = !rows.length;
-  byId('finding-count').textContent = '(' + (rows.length || 'none') + ')';
+function hasAllRates() {
+  return Boolean(connectionRates) && !uncounted.length;
 }
 
-/** A service's tasks and connections, and whether they are `good`, worth a `warn`, or `bad`. */
-function assess(service, tasks) {
+/** The agents forget the endpoints of a host that is cut off, so the page keeps them. */
+function rememberTasks(overview) {
+  const tasks = overview.containers.filter((task) => task.service);
+  const byHost = new Map(grouped(tasks, (task) => task.host));
+  for (const task of tasks) usedServices.add(task.service.toLowerCase());
+  for (const host of overview.hosts) {
+    if (host.state === 'alive' || byHost.has(host.id)) lastTasks.set(host.id, byHost.get(host.id) ?? []);
+  }
+}
+
+/** A service's tasks and connections, and whether they are `good`, worth a `warn`, `bad`, or unknown. */
+function assess(service, tasks, lost, areTasksKnown) {
+  const hosts = health ?? [];
   const ready = tasks.filter((task) => task.ready);
   // Only Swarm's managers know how many tasks it wants.
-  const told = (health ?? []).find((host) => Object.hasOwn(host.wanted, service.name))?.wanted[service.name];
-  const wanted = told ?? tasks.length;
-  const isKnown = told !== undefined || !service.swarm;
+  const told = hosts.find((host) => Object.hasOwn(host.wanted, service.name))?.wanted[service.name];
+  const wanted = told ?? tasks.length + lost.length;
+  const isKnown = told !== undefined || (!service.swarm && areTasksKnown);
   const [accepted, failed] = connectionRates?.get(service.name) ?? [0, 0];
-  const replicas = told === 0 ? '' : !ready.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown ? 'good' : '';
-  // The first response has no rates yet.
-  const refuses = (finding) => finding.code === 'service-refuses' && finding.subject === 'service ' + service.name;
-  const isFailing = connectionRates ? failed > FAILING_SHARE * (accepted + failed) : (health ?? []).some((host) => host.findings.some(refuses));
-  const holds = (health ?? []).filter((host) => Object.hasOwn(host.held, service.name));
-  const held = holds.length ? ', held (' + holds.reduce((sum, host) => sum + host.held[service.name], 0) + ' waiting)' : '';
-  return { service, ready, replicas, held, accepted, failed, isFailing, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
+  const replicas = told === 0 ? '' : !ready.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown && hasAllRates() ? 'good' : '';
+  const isFailing = failed > FAILING_SHARE * (accepted + failed);
+  const holds = hosts.filter((host) => Object.hasOwn(host.held, service.name));
+  const waiting = holds.length ? holds.reduce((sum, host) => sum + host.held[service.name], 0) : null;
+  // A service that has only been created lacks tasks too, but harms nobody.
+  const isUsed = wanted > 0 || waiting !== null || usedServices.has(service.name.toLowerCase()) ||
+    hosts.some((host) => Object.hasOwn(host.connections, service.name));
+  const isDown = replicas === 'bad' && isUsed;
+  return { service, ready, lost, replicas, waiting, accepted, failed, isFailing, isDown, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
 }
 
-function showServices(overview) {
+function rank({ state, isFailing, isDown }) {
+  return isFailing || isDown ? 0 : state === 'warn' ? 1 : state === 'bad' ? 2 : 3;
+}
+
+/** Assesses all services, and orders them by the harm to their clients. */
+function assessAll(overview) {
+  const byService = (tasks) => new Map(grouped(tasks, (task) => task.vni + '/' + task.service.toLowerCase()));
+  const tasks = overview.containers.filter((task) => task.service);
+  const withTasks = new Set(tasks.map((task) => task.host));
+  const away = overview.hosts.filter((host) => host.state !== 'alive' && !withTasks.has(host.id));
+  const [present, lost] = [byService(tasks), byService(away.flatMap((host) => lastTasks.get(host.id) ?? []))];
+  const areTasksKnown = away.every((host) => lastTasks.has(host.id));
+  const harm = ({ isFailing, failed, waiting }) => (isFailing ? failed : 0) + waiting;
+  return overview.services.map((service) => {
+    const key = service.vni + '/' + service.name.toLowerCase();
+    return assess(service, present.get(key) ?? [], lost.get(key) ?? [], areTasksKnown);
+  }).sort((a, b) => rank(a) - rank(b) || harm(b) - harm(a) || byName(a.service.name, b.service.name));
+}
+
+/** Shows all that depends on the services' state. */
+function showHealth() {
+  const services = now ? assessAll(now) : [];
+  failingServices = new Set(services.filter((each) => rank(each) === 0).map(({ service }) => 'service:' + service.name));
+  if (now) showServices(services);
+  if (health) showFindings(services);
+  if (connections) showConnections();
+}
+
+function showServices(all) {
   const range = (first, count) => (count > 1 ? first + '-' + (first + count - 1) : first);
   const port = (p) => range(p.host_port, p.count) + ':' + range(p.port, p.count) + '/' + p.protocol;
   const networks = (service) => [service.network, ...service.swarm?.other_networks ?? []];
   // The cluster doesn't know a service's stack, but Swarm puts it before the name.
   const stack = (service) => service.swarm && service.name.match(/^([^_]+)_/)?.[1];
-  const tasks = new Map(grouped(overview.containers.filter((task) => task.service), (task) => task.vni + '/' + task.service.toLowerCase()));
-  const tasksOf = (service) => tasks.get(service.vni + '/' + service.name.toLowerCase()) ?? [];
-  const perSecond = (rate) => (connectionRates ? rate.toFixed(rate < 10 ? 1 : 0) : '-');
-  const serviceRow = ({ service, ready, wanted, replicas, held, accepted, failed, isFailing, state }) => {
+  const perSecond = (rate) => {
+    const digits = rate.toFixed(rate < 10 ? 1 : 0);
+    return hasAllRates() ? digits : rate ? '≥ ' + digits : '?';
+  };
+  const serviceRow = ({ service, ready, lost, wanted, replicas, waiting, accepted, failed, isFailing, state }) => {
+    const tasks = ready.length + '/' + wanted + (lost.length ? ', ' + lost.length + ' lost' : '') + (waiting === null ? '' : `, held (${waiting} waiting)`);
     const hosts = [...new Set(ready.map((task) => task.host_name))].sort(byName);
     return row([
-      make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', ready.length + '/' + wanted + held, replicas),
+      make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', tasks, replicas),
       number(perSecond(accepted)), number(perSecond(failed), isFailing ? 'bad' : ''),
       hosts.length > 3 ? hosts.length + ' hosts' : hosts.join(' '), service.publish.map(port).join(' '), service.vips.join(' '),
       networks(service).join(' '), service.swarm ? 'Swarm, ingress ' + service.swarm.ingress : 'overlay-dp']);
   };
   const header = ['Name', 'Ready tasks', 'Accepted/s', 'Failed/s', 'On', 'Published', 'VIP', 'Networks', 'Owner'];
-  const rank = ({ state }) => ({ bad: 0, warn: 1 })[state] ?? 2;
-  const all = overview.services.map((service) => assess(service, tasksOf(service)));
-  const found = all.filter(({ service }) => matchesFilter(service.name, ...networks(service)))
-    .sort((a, b) => rank(a) - rank(b) || byName(a.service.name, b.service.name));
-  const shown = found.slice(0, MOST_ROWS);
+  const found = all.filter(({ service }) => matchesFilter(service.name, ...networks(service)));
+  const ranked = (wanted) => found.slice(0, MOST_ROWS).filter((each) => rank(each) === wanted);
   const groups = [
-    ['failing', shown.filter(({ state }) => state === 'bad')],
-    ['short of tasks', shown.filter(({ state }) => state === 'warn')],
-    ...grouped(shown.filter((each) => rank(each) === 2), ({ service }) => groupTitle(stack(service), service.network)),
+    ['failing', ranked(0)],
+    ['short of tasks', ranked(1)],
+    ['without tasks', ranked(2)],
+    ...grouped(ranked(3), ({ service }) => groupTitle(stack(service), service.network)),
   ];
   fill('services', header, groups.filter(([, services]) => services.length).flatMap(([title, services]) => {
     return [row([Object.assign(make('th', title), { colSpan: header.length })]), ...services.map(serviceRow)];
   }));
-  failingServices = new Set(all.filter(({ state }) => state === 'bad').map(({ service }) => 'service:' + service.name));
-  markFailing();
-  const failing = found.filter(({ state }) => state === 'bad').length;
+  byId('uncounted').hidden = !connectionRates || !uncounted.length;
+  byId('uncounted').textContent = 'The rates lack the connections of ' + uncounted.sort(byName).join(', ') + ', so any service may be failing there.';
+  const failing = found.filter((each) => rank(each) === 0).length;
   byId('service-count').textContent = '(' + (found.length > MOST_ROWS ? 'the first ' + MOST_ROWS + ' of ' : '') + found.length +
     (failing ? ', ' + failing + ' failing' : '') + ')';
 }
