@@ -19,6 +19,9 @@ use selection::{BASIC, END_TO_END, MANUAL, SLOW, Set, TSHARK};
 
 /// Cargo's arguments for all test programs, including those that plain `cargo test` omits.
 const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
+/// The programs whose tests close and reuse sockets or namespaces while others start processes. Until its `exec`,
+/// a child has a copy of every thread's descriptors, so these tests can't share a process.
+const ONE_PROCESS_EACH: [&str; 4] = ["host", "overlay_host", "kernel", "overlay_docker_api"];
 /// Labs can outnumber the CPUs, because they mostly wait.
 const LABS_FOR_EACH_CORE: usize = 4;
 
@@ -186,11 +189,20 @@ pub fn prepare() -> Result<Vec<(&'static str, OsString)>> {
     ])
 }
 
-/// Builds these targets, and returns a job for each program that needs no more than the basic packages.
+/// Builds these targets, and returns the jobs of the programs that need no more than the basic packages.
 fn library_jobs(targets: &[&str]) -> Result<Vec<Job>> {
     let mut programs = timed("building the libraries' tests", || libtest::build(targets))?;
     programs.retain(|program| ![END_TO_END, TSHARK].contains(&program.name.as_str()));
-    Ok(programs.iter().map(Program::job).collect())
+    let mut jobs = Vec::new();
+    for program in programs {
+        if ONE_PROCESS_EACH.contains(&program.name.as_str()) {
+            let names = libtest::list(&program.path, &[])?;
+            jobs.extend(names.iter().map(|name| program.job().only(name)));
+        } else {
+            jobs.push(program.job());
+        }
+    }
+    Ok(jobs)
 }
 
 /// Builds the end-to-end tests, and returns their program and their names.
