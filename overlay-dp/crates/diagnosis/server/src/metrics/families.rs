@@ -25,22 +25,13 @@ use super::process::Process;
 /// All metrics, as OpenMetrics text.
 pub fn text(sources: Sources) -> Result<String> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(All {
-        sources,
-        process: Process::look(),
-    }));
+    registry.register_collector(Box::new(sources));
     let mut text = String::new();
     encode(&mut text, &registry).context("can't write the metrics")?;
     Ok(text)
 }
 
-#[derive(Debug)]
-struct All {
-    sources: Sources,
-    process: Process,
-}
-
-impl Collector for All {
+impl Collector for Sources {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let mut to = Writer(encoder);
         self.agent(&mut to)?;
@@ -54,9 +45,9 @@ impl Collector for All {
     }
 }
 
-impl All {
+impl Sources {
     fn agent(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let (status, process) = (&self.sources.status, &self.process);
+        let (status, process) = (&self.status, Process::look());
         let of_build = [
             ("version", status.version.as_str()),
             ("host", &status.host_name),
@@ -81,11 +72,10 @@ impl All {
         to.gauges(
             "verify_differences",
             "Differences that 'overlay-dp verify' has last found; scrapes repeat it every five minutes",
-            self.sources.differences.map(|count| ([], count as f64)),
+            self.differences.map(|count| ([], count as f64)),
         )?;
         let findings = Code::ALL.iter().map(|code| {
             let count = self
-                .sources
                 .findings
                 .iter()
                 .filter(|finding| finding.code == *code)
@@ -125,7 +115,7 @@ impl All {
     }
 
     fn datapath(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let status = &self.sources.status;
+        let status = &self.status;
         let events = status.stats.iter();
         to.counters(
             "datapath_frames",
@@ -225,7 +215,7 @@ impl All {
             ),
         ];
         for (name, help, field) in fields {
-            let rows = self.sources.traffic.iter();
+            let rows = self.traffic.iter();
             let rows = rows.map(|t| {
                 let labels = [("network", t.network.as_str()), ("container", &t.container)];
                 (labels, field(t))
@@ -235,9 +225,9 @@ impl All {
         to.gauge(
             "containers",
             "Containers attached on this host",
-            self.sources.status.ports as f64,
+            self.status.ports as f64,
         )?;
-        let of_here = self.sources.groups.iter().filter(|row| row.vtep.is_none());
+        let of_here = self.groups.iter().filter(|row| row.vtep.is_none());
         let mut members: BTreeMap<&str, f64> = BTreeMap::new();
         for row in of_here {
             *members.entry(&row.network).or_default() += 1.0;
@@ -247,7 +237,7 @@ impl All {
             "Multicast group memberships of containers on this host",
             members.iter().map(|(name, n)| ([("network", *name)], *n)),
         )?;
-        let networks = self.sources.networks.iter();
+        let networks = self.networks.iter();
         let endpoints = networks.filter_map(|network| {
             let endpoints = network.endpoints? as f64;
             Some(([("network", network.name.as_str())], endpoints))
@@ -304,7 +294,6 @@ impl All {
         ];
         for (name, help, field) in fields {
             let rows: Vec<_> = self
-                .sources
                 .vteps
                 .iter()
                 .filter_map(|v| Some((v.host_name.as_str(), v.address.to_string(), field(v)?)))
@@ -314,7 +303,7 @@ impl All {
                 .map(|(host, vtep, value)| ([("peer", *host), ("vtep", vtep)], *value));
             to.gauges(name, help, rows)?;
         }
-        let probes = self.sources.status.probes;
+        let probes = self.status.probes;
         let answers = [
             ([("kind", "in_time")], probes.answers),
             ([("kind", "late")], probes.late),
@@ -324,7 +313,7 @@ impl All {
     }
 
     fn cluster(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let (cluster, hosts) = (&self.sources.cluster, &self.sources.hosts);
+        let (cluster, hosts) = (&self.cluster, &self.hosts);
         let states = ["alive", "suspect", "down"].map(|state| {
             let of_state = hosts.iter().filter(|host| host.state == state);
             ([("state", state)], of_state.count() as f64)
@@ -364,7 +353,7 @@ impl All {
             "1 if this host knows the managers' leader",
             f64::from(u8::from(cluster.leader.is_some())),
         )?;
-        if let Some(end) = self.sources.certificate_end {
+        if let Some(end) = self.certificate_end {
             to.gauge(
                 "certificate_end_timestamp_seconds",
                 "Expiry of this host's certificate, as Unix time; it is renewed automatically 60 \
@@ -394,7 +383,7 @@ impl All {
             "Round-trip time of the control connection to another host's agent",
             rtts.iter().map(|(host, rtt)| ([("peer", *host)], *rtt)),
         )?;
-        let refused = self.sources.refused;
+        let refused = self.refused;
         let refused = [
             ("joins", refused.joins_refused),
             ("packets", refused.packets_refused),
@@ -410,7 +399,7 @@ impl All {
     }
 
     fn dns(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let outcomes = self.sources.status.names.iter();
+        let outcomes = self.status.names.iter();
         to.counters(
             "dns_questions",
             "DNS queries from containers since the agent started, by outcome",

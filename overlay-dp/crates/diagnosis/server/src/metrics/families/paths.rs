@@ -2,14 +2,15 @@
 
 use std::fmt::Error;
 
-use super::{All, Writer};
+use super::Writer;
+use crate::metrics::Sources;
 
-impl All {
+impl Sources {
     pub(super) fn paths(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let Some(info) = &self.sources.cluster.nat_traversal else {
+        let Some(info) = &self.cluster.nat_traversal else {
             return Ok(());
         };
-        let paths = self.sources.vteps.iter().filter_map(|vtep| {
+        let paths = self.vteps.iter().filter_map(|vtep| {
             let path = vtep.path.as_ref()?;
             Some((vtep, vtep.address.to_string(), path))
         });

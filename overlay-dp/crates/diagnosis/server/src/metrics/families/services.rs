@@ -4,11 +4,12 @@ use std::fmt::Error;
 
 use overlay_api::services::Outcomes;
 
-use super::{All, Writer};
+use super::Writer;
+use crate::metrics::Sources;
 
-impl All {
+impl Sources {
     pub(super) fn services(&self, to: &mut Writer<'_>) -> Result<(), Error> {
-        let all = &self.sources.services;
+        let all = &self.services;
         let rows = all.iter().map(|(service, _)| {
             let ingress = service.swarm.as_ref().map(|it| it.ingress.name());
             let labels = [
@@ -35,7 +36,7 @@ impl All {
         let help = "A service's tasks on all hosts, if this host is a manager or has a port in its network";
         to.gauges("service_tasks", help, rows)?;
         let rows = all.iter().filter_map(|(service, _)| {
-            let wanted = self.sources.task_counts.get(&service.name)?.desired_tasks;
+            let wanted = self.task_counts.get(&service.name)?.desired_tasks;
             Some(([("service", service.name.as_str())], wanted as f64))
         });
         let help =
@@ -44,7 +45,7 @@ impl All {
         // A host that counts no tasks of a service may still balance to it in another of its networks.
         let balanced = all
             .iter()
-            .zip(&self.sources.outcomes)
+            .zip(&self.outcomes)
             .filter(|((_, counts), outcomes)| {
                 counts.is_some() || **outcomes != Outcomes::default()
             });
