@@ -6,7 +6,7 @@
 mod paths;
 mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Error;
 
 use anyhow::{Context as _, Result};
@@ -97,10 +97,10 @@ impl Sources {
             "Memory of the agent, without BPF maps",
             memory,
         )?;
-        to.counter_f64(
+        to.family(
             "agent_cpu_seconds",
             "CPU time of the agent, without the eBPF programs",
-            process.cpu.as_secs_f64(),
+            [([], ConstCounter::new(process.cpu.as_secs_f64()))],
         )?;
         to.gauge(
             "agent_threads",
@@ -155,9 +155,7 @@ impl Sources {
                 .filter(|hook| (hook.attached == "MISSING") == gone)
                 .count() as f64
         };
-        let mut sites: Vec<&str> = status.hooks.iter().map(|hook| hook.site.as_str()).collect();
-        sites.sort_unstable();
-        sites.dedup();
+        let sites: BTreeSet<&str> = status.hooks.iter().map(|hook| hook.site.as_str()).collect();
         let hooks = sites.into_iter().flat_map(|site| {
             [("attached", false), ("missing", true)]
                 .map(|(state, gone)| ([("site", site), ("state", state)], missing(site, gone)))
@@ -413,8 +411,7 @@ struct Writer<'e>(DescriptorEncoder<'e>);
 
 impl Writer<'_> {
     fn gauge(&mut self, name: &str, help: &str, value: f64) -> Result<(), Error> {
-        const NONE: [(&str, &str); 0] = [];
-        self.gauges(name, help, [(NONE, value)])
+        self.gauges(name, help, [([], value)])
     }
 
     fn gauges<'l, const N: usize>(
@@ -443,11 +440,6 @@ impl Writer<'_> {
             rows.into_iter()
                 .map(|(labels, value)| (labels, ConstCounter::new(value))),
         )
-    }
-
-    fn counter_f64(&mut self, name: &str, help: &str, value: f64) -> Result<(), Error> {
-        const NONE: [(&str, &str); 0] = [];
-        self.family(name, help, [(NONE, ConstCounter::new(value))])
     }
 
     fn family<'l, const N: usize, M: EncodeMetric>(
