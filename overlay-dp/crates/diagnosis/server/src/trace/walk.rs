@@ -269,7 +269,7 @@ impl<'a> Walk<'a> {
                 Ok(ProgramOutcome::ToAgent("too-big"))
             )
         );
-        match if is_too_big { &too_big } else { &result.tables } {
+        let last = match if is_too_big { &too_big } else { &result.tables } {
             TableOutcome::Encapsulated(to_vtep) => {
                 step.says = format!(
                     "encapsulated for VTEP {}, VNI {}",
@@ -280,10 +280,7 @@ impl<'a> Walk<'a> {
                     to_vtep.mtu
                 ));
                 self.steps.push(step);
-                if to_vtep.sealed && !self.seal(to_vtep) {
-                    return Ok(());
-                }
-                self.across(to_vtep, &result).await
+                return self.across(to_vtep, &result).await;
             }
             TableOutcome::Switched(ifindex) => {
                 self.steps.push(step.says("given to a port of this host"));
@@ -293,14 +290,13 @@ impl<'a> Walk<'a> {
                     .trace_router(*ifindex, &self.ask, ends, result.policy.clone())
                     .await?
                 {
-                    Some(step) => self.steps.push(step),
-                    None => self.deliver(*ifindex, to.map(|_| self.dst)).await?,
+                    Some(step) => step,
+                    None => return self.deliver(*ifindex, to.map(|_| self.dst)).await,
                 }
-                Ok(())
             }
             TableOutcome::Balanced => {
                 self.steps.push(step);
-                self.balanced(&result).await
+                return self.balanced(&result).await;
             }
             TableOutcome::ToAgent("too-big") => {
                 let says = format!(
@@ -310,31 +306,25 @@ impl<'a> Walk<'a> {
                 let advice = "the MTU inside is larger than what fits on the way: 'overlay-dp \
                               vtep ls' shows the path's, and something in the container may drop \
                               ICMP";
-                self.steps.push(step.fails(says).advice(advice));
-                Ok(())
+                step.fails(says).advice(advice)
             }
             TableOutcome::ToAgent("unknown-destination") if self.is_for_gateway() => {
-                step.says = "the agent answers for the gateway".to_owned();
-                self.steps.push(step);
-                Ok(())
+                step.says("the agent answers for the gateway")
             }
             TableOutcome::ToAgent("unknown-destination") if !self.is_near() => {
                 let (says, advice) = self.no_way_out().await?;
-                self.steps.push(step.fails(says).advice(advice));
-                Ok(())
+                step.fails(says).advice(advice)
             }
             TableOutcome::ToAgent(reason) => {
                 let step = step.fails(format!("the agent can't send it: {reason}"));
-                self.steps.push(step.advice(advice::about(reason)));
-                Ok(())
+                step.advice(advice::about(reason))
             }
-            other => {
-                step.says = super::outcome(other);
-                self.steps
-                    .push(step.unchecked("what happens to it after that"));
-                Ok(())
-            }
-        }
+            other => step
+                .says(super::outcome(other))
+                .unchecked("what happens to it after that"),
+        };
+        self.steps.push(last);
+        Ok(())
     }
 
     /// Follows a packet for a service's VIP. The program's output frame shows which backend it has chosen.
@@ -392,9 +382,6 @@ impl<'a> Walk<'a> {
             mtu: 0,
             sealed: self.network.encryption().seals() || vtep.path.is_some(),
         };
-        if to.sealed && !self.seal(&to) {
-            return Ok(());
-        }
         self.across(&to, result).await
     }
 
@@ -435,8 +422,11 @@ impl<'a> Walk<'a> {
         self.network.gateways().any(|gateway| gateway == self.dst)
     }
 
-    /// Crosses the underlay, and asks the receiving host's agent for its steps.
+    /// Seals the frame if necessary, crosses the underlay, and asks the receiving host's agent for its steps.
     async fn across(&mut self, to: &Encapsulation, result: &TestRunResult) -> Result<()> {
+        if to.sealed && !self.seal(to) {
+            return Ok(());
+        }
         let vteps: Vec<VtepInfo> = self.ctx.vteps().await?;
         let vtep = vteps.into_iter().find(|vtep| vtep.address == to.vtep);
         let step = underlay::cross(self.ctx, &self.here, to, vtep.as_ref()).await?;
