@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Result, bail};
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, IcmpEchoHeader, Icmpv4Type, Icmpv6Type,
-    LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice,
+    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Icmpv6Type, LaxNetSlice, LaxSlicedPacket,
+    PacketBuilder, TransportSlice,
 };
 use overlay_api::trace::Protocol;
 use overlay_common::redispatch::TRACED_SEQUENCE;
@@ -54,22 +54,14 @@ pub fn build(ends: &Ends, protocol: Protocol, port: u16, size: Option<u16>) -> R
     let mut frame = Vec::new();
     match protocol {
         Protocol::Tcp => {
-            let mut tcp = ip.tcp(SOURCE_PORT, port, TRACED_SEQUENCE, 64_240);
-            tcp = tcp.syn();
+            let tcp = ip.tcp(SOURCE_PORT, port, TRACED_SEQUENCE, 64_240).syn();
             tcp.write(&mut frame, &payload)?;
         }
         Protocol::Udp => ip.udp(SOURCE_PORT, port).write(&mut frame, &payload)?,
-        Protocol::Icmp => {
-            let echo = IcmpEchoHeader { id: 1, seq: 1 };
-            match ends.src {
-                IpAddr::V4(_) => ip
-                    .icmpv4(Icmpv4Type::EchoRequest(echo))
-                    .write(&mut frame, &payload)?,
-                IpAddr::V6(_) => ip
-                    .icmpv6(Icmpv6Type::EchoRequest(echo))
-                    .write(&mut frame, &payload)?,
-            }
-        }
+        Protocol::Icmp => match ends.src {
+            IpAddr::V4(_) => ip.icmpv4_echo_request(1, 1).write(&mut frame, &payload)?,
+            IpAddr::V6(_) => ip.icmpv6_echo_request(1, 1).write(&mut frame, &payload)?,
+        },
     }
     Ok(frame)
 }
