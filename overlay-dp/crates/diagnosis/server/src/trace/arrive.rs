@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, bail, ensure};
 use etherparse::{Ipv4Header, Ipv6Header};
 use overlay_agent::{
-    ContainerPort, ProgramOutcome, TableOutcome, TestRun, TestRunResult, check_container_firewall,
+    ContainerPort, ProgramOutcome, TableOutcome, TestRun, check_container_firewall,
 };
 use overlay_api::trace::{Protocol, Step};
 use overlay_common::wire::{ETH_LEN, PROTO_TCP, PROTO_UDP};
@@ -59,21 +59,17 @@ pub async fn arrive(ctx: &Ctx, from: HostId, mut arrival: Arrival) -> Result<Vec
             let rest = deliver(ctx, ifindex, Some(arrival.to), arrival.flow).await?;
             [vec![step], rest].concat()
         }
-        _ => {
-            let reason = reason_for_agent(&result).unwrap_or("unknown");
+        outcomes => {
+            let reason = match outcomes {
+                (Ok(ProgramOutcome::ToAgent(reason)), _) | (_, TableOutcome::ToAgent(reason)) => {
+                    *reason
+                }
+                _ => "unknown",
+            };
             let step = step.fails(format!("the agent can't deliver it: {reason}"));
             vec![step.advice(advice::about(reason))]
         }
     })
-}
-
-fn reason_for_agent(result: &TestRunResult) -> Option<&'static str> {
-    match (&result.programs, &result.tables) {
-        (Ok(ProgramOutcome::ToAgent(reason)), _) | (_, TableOutcome::ToAgent(reason)) => {
-            Some(reason)
-        }
-        _ => None,
-    }
 }
 
 /// The last steps: delivery to a port, and for TCP and UDP to a socket.
