@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use overlay_agent::peer;
 use overlay_api::admin::VerifyRequest;
 use overlay_api::all_hosts::{HostFindings, ONLY_MANAGERS};
-use overlay_api::findings::{Code, Finding, Level};
+use overlay_api::findings::{Code, Finding};
 use overlay_api::monitor::{DroppedFlows, MonitorRequest};
 use overlay_cluster::{Member, MemberState};
 use overlay_core::model::HostId;
@@ -81,12 +81,9 @@ fn hide_dead_hosts(all: &mut [HostFindings], members: Vec<Member>) {
         if state == MemberState::Alive || !all.iter().any(is_unchecked) {
             continue;
         }
-        let dead = Finding {
-            level: Level::Fault,
-            ..Finding::new(Code::HostDown, "", "").about(host.id)
-        };
         let is_hidden = |finding: &Finding| {
-            (finding.code, finding.host) == (dead.code, dead.host) || finding.follows_from(&dead)
+            let is_consequence = finding.code.kind().causes.contains(&Code::HostDown);
+            finding.host == Some(host.id) && (finding.code == Code::HostDown || is_consequence)
         };
         for entry in &mut *all {
             entry.findings.retain(|finding| !is_hidden(finding));

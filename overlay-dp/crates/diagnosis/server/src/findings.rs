@@ -135,15 +135,10 @@ pub(super) async fn check_host(ctx: &Ctx, repair: bool) -> Result<HostFindings> 
 /// Gives a status its findings, also in the fields that earlier releases had for some of them.
 pub(super) fn add_to_status(status: &mut Status, findings: Vec<Finding>) {
     for finding in &findings {
-        let Finding {
-            code,
-            subject,
-            problem,
-            ..
-        } = finding.clone();
+        let (code, subject, problem) = (finding.code, &finding.subject, finding.problem.clone());
         match code {
             Code::HistoryConflict | Code::ChangesBlocked => status.conflicts.push(Conflict {
-                host: subject.strip_prefix("host ").unwrap_or(&subject).to_owned(),
+                host: subject.strip_prefix("host ").unwrap_or(subject).to_owned(),
                 problem,
                 blocks: code == Code::ChangesBlocked,
             }),
