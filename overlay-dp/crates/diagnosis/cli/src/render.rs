@@ -191,28 +191,21 @@ pub fn container_details(containers: &[ContainerInfo]) -> String {
             let ready = if c.ready { "" } else { ", not ready" };
             rows.push(("service", format!("{service}{ready}")));
         }
-        if !c.aliases.is_empty() {
-            rows.push(("aliases", list(&c.aliases)));
-        }
+        rows.push(("aliases", list(&c.aliases)));
         if let Some(local) = &c.local {
             let interface = format!("{} in {}, MTU {}", local.ifname, local.netns, local.mtu);
             rows.push(("interface", interface));
             rows.push(("port", local.port.clone()));
-            if !local.publish.is_empty() {
-                rows.push(("published", list(&local.publish)));
-            }
+            rows.push(("published", list(&local.publish)));
             for (row, limit) in [("rate", local.limit), ("ingress rate", local.ingress_limit)] {
                 let text =
                     |it: RateLimit| format!("{} kbit/s, burst {} bytes", it.rate / 125, it.burst);
                 rows.extend(limit.map(|limit| (row, text(limit))));
             }
-            if !local.allow_ips.is_empty() {
-                rows.push(("floating", list(&local.allow_ips)));
-            }
-            if !local.allow_prefixes.is_empty() {
-                rows.push(("routes", list(&local.allow_prefixes)));
-            }
+            rows.push(("floating", list(&local.allow_ips)));
+            rows.push(("routes", list(&local.allow_prefixes)));
         }
+        rows.retain(|(_, is)| !is.is_empty());
         let rows = rows.iter().map(|(what, is)| format!("\n  {what:<9} {is}"));
         format!("{}{}", c.name, rows.collect::<String>())
     };
