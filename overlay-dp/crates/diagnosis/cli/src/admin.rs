@@ -221,8 +221,8 @@ pub(super) async fn cluster(
             backup::restore(instance, json, &file, force).await
         }
         ClusterCommand::Recover { force, trust } => {
-            let ask = Some(&RecoverRequest { force, trust });
-            let done: Recovery = call(instance, Method::POST, "/v1/cluster/recover", ask).await?;
+            let ask = RecoverRequest { force, trust };
+            let done: Recovery = post(instance, "/v1/cluster/recover", &ask).await?;
             print(json, &done, || render::recovery::result(&done))
         }
     }

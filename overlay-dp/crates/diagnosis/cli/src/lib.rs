@@ -90,7 +90,10 @@ pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<Ex
         Command::Trace(args) => return trace::trace(instance, json, args).await,
         Command::Completion(args) => docs::completion(&args),
         Command::Man(args) => docs::man(&args),
-        Command::Detach(args) => detach(instance, json, &args).await,
+        Command::Detach(DetachArgs { force }) => {
+            let detached: Detached = post(instance, "/v1/detach", &Detach { force }).await?;
+            print_detached(json, &detached)
+        }
         Command::Status => {
             let status: Status = get(instance, "/v1/status").await?;
             print(json, &status, || render::status(&status))
@@ -121,12 +124,6 @@ pub async fn run(instance: &Instance, json: bool, command: Command) -> Result<Ex
         Command::Mdb(command) => mdb::mdb(instance, json, command).await,
     }?;
     Ok(ExitCode::SUCCESS)
-}
-
-async fn detach(instance: &Instance, json: bool, args: &DetachArgs) -> Result<()> {
-    let ask = Detach { force: args.force };
-    let detached = post(instance, "/v1/detach", &ask).await?;
-    print_detached(json, &detached)
 }
 
 /// Prints what `detach` has undone.

@@ -7,9 +7,8 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use clap::{ArgGroup, Subcommand, ValueEnum};
-use hyper::Method;
 use overlay_api::Instance;
-use overlay_api::client::{call, get, post};
+use overlay_api::client::{get, post};
 use overlay_api::services::{ServiceDetail, ServiceInfo, describe_hold};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
@@ -23,7 +22,7 @@ use render::{one, rows, tasks};
 use super::batch::Batch;
 use super::listing::Listing;
 use super::repeat::Repeat;
-use super::{lines, path_part, print};
+use super::{delete, lines, path_part, print};
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
@@ -191,7 +190,6 @@ pub(super) async fn service(
     json: bool,
     command: ServiceCommand,
 ) -> Result<()> {
-    let none = None::<&()>;
     let path = |name: &str| format!("/v1/services/{}", path_part(name));
     let detail =
         async |name: &String| -> Result<ServiceDetail> { get(instance, &path(name)).await };
@@ -281,7 +279,7 @@ pub(super) async fn service(
             })
         }
         ServiceCommand::Rm { names } => {
-            let ask = async |name: &String| call(instance, Method::DELETE, &path(name), none).await;
+            let ask = async |name: &String| delete(instance, "services", name).await;
             let gone: Batch<ServiceInfo> = Batch::of(&names, ask).await;
             gone.print(json, |gone| lines(gone, |service| service.name.clone()))
         }
