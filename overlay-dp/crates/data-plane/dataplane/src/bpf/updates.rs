@@ -242,10 +242,7 @@ pub(super) fn patiently(mut write: impl FnMut() -> Result<(), MapError>) -> Resu
 /// Whether the kernel had no memory for a new element. Each CPU has a small stock of them, which
 /// the kernel refills asynchronously. On a busy machine, many updates in a row can exhaust it.
 fn is_out_of_stock(error: &MapError) -> bool {
-    match error {
-        MapError::SyscallError(e) => e.io_error.kind() == ErrorKind::OutOfMemory,
-        _ => false,
-    }
+    matches!(error, MapError::SyscallError(e) if e.io_error.kind() == ErrorKind::OutOfMemory)
 }
 
 #[cfg(test)]
