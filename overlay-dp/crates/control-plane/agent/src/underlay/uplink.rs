@@ -102,10 +102,8 @@ impl Underlay {
 
     /// Checks whether the uplink has changed, and adapts to it.
     pub(super) async fn check_uplink(&mut self, datapath: &mut Datapath) {
-        let problem = match self.find_uplink(datapath).await {
-            Ok(()) => None,
-            Err(error) => Some(format!("{error:#}")),
-        };
+        let found = self.find_uplink(datapath).await;
+        let problem = found.err().map(|error| format!("{error:#}"));
         if problem == self.watch.problem {
             return;
         }
