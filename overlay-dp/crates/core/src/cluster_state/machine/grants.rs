@@ -174,8 +174,8 @@ impl<'a> Asked<'a> {
         }
         match self.pool.grant_at(offset).map(|grant| grant.host) {
             Some(owner) if owner != self.host => {
-                let mac = network.mac_at(offset).to_string();
-                return Err(taken(self.state, self.pool, "MAC address", &mac, owner));
+                let mac = network.mac_at(offset);
+                return Err(taken(self.state, self.pool, "MAC address", mac, owner));
             }
             Some(_) => {}
             None => drop(self.room()?),
@@ -194,8 +194,7 @@ impl<'a> Asked<'a> {
         match self.pool.grant_at(offset) {
             Some(grant) if grant.host != self.host => {
                 self.want(LeaseRequest::Ip(ip), changes);
-                let ip = ip.to_string();
-                Err(taken(self.state, self.pool, "address", &ip, grant.host))
+                Err(taken(self.state, self.pool, "address", ip, grant.host))
             }
             grant => Ok(grant),
         }
@@ -236,13 +235,7 @@ impl<'a> Asked<'a> {
         }
         match self.pool.claims.get(&mac).map(|claim| claim.host) {
             Some(owner) if owner != self.host => {
-                return Err(taken(
-                    self.state,
-                    self.pool,
-                    "MAC address",
-                    &mac.to_string(),
-                    owner,
-                ));
+                return Err(taken(self.state, self.pool, "MAC address", mac, owner));
             }
             Some(_) => {}
             None => {
@@ -326,13 +319,13 @@ pub(super) fn taken(
     state: &ClusterState,
     pool: &Pool,
     what: &str,
-    value: &str,
+    value: impl std::fmt::Display,
     owner: HostId,
 ) -> Refusal {
     let name = state.host(owner).map(|host| host.name.clone());
     Refusal::Taken {
         what: what.to_owned(),
-        value: value.to_owned(),
+        value: value.to_string(),
         network: pool.network.name.clone(),
         host: owner,
         name: name.unwrap_or_default(),

@@ -222,7 +222,7 @@ fn vip(
     match pool.grant_at(offset) {
         None => Ok(offset),
         Some(grant) if Some(grant.host) == from => Ok(offset),
-        Some(grant) => Err(taken(state, pool, "address", &ip.to_string(), grant.host)),
+        Some(grant) => Err(taken(state, pool, "address", ip, grant.host)),
     }
 }
 
