@@ -161,6 +161,9 @@ impl PolicyAction {
 }
 
 impl PolicyProtocol {
+    /// All protocols, in the order of output.
+    pub(crate) const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Icmp];
+
     /// The name in commands and output.
     pub const fn name(self) -> &'static str {
         match self {
@@ -175,20 +178,16 @@ impl FromStr for PolicyProtocol {
     type Err = PolicyError;
 
     fn from_str(text: &str) -> Result<PolicyProtocol, PolicyError> {
-        [
-            PolicyProtocol::Tcp,
-            PolicyProtocol::Udp,
-            PolicyProtocol::Icmp,
-        ]
-        .into_iter()
-        .find(|protocol| protocol.name().eq_ignore_ascii_case(text))
-        .ok_or_else(|| {
-            if text.contains(',') {
-                PolicyError::SeveralProtocols
-            } else {
-                PolicyError::Protocol(text.to_owned())
-            }
-        })
+        PolicyProtocol::ALL
+            .into_iter()
+            .find(|protocol| protocol.name().eq_ignore_ascii_case(text))
+            .ok_or_else(|| {
+                if text.contains(',') {
+                    PolicyError::SeveralProtocols
+                } else {
+                    PolicyError::Protocol(text.to_owned())
+                }
+            })
     }
 }
 

@@ -192,11 +192,7 @@ impl fmt::Display for Traffic {
                 )),
             }
         };
-        let protocols = [
-            PolicyProtocol::Tcp,
-            PolicyProtocol::Udp,
-            PolicyProtocol::Icmp,
-        ];
-        f.write_str(&Vec::from_iter(protocols.into_iter().filter_map(of_protocol)).join(", "))
+        let protocols = PolicyProtocol::ALL.into_iter().filter_map(of_protocol);
+        f.write_str(&Vec::from_iter(protocols).join(", "))
     }
 }
