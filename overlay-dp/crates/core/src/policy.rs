@@ -24,6 +24,7 @@ use crate::fnv::fnv1a_32;
 use crate::format::{self, Since};
 use crate::model::{Stack, Vni, check_name, is_same_name, placeholder};
 use crate::rules::{Effect, Peer, Ports, Rule};
+use crate::text::string_conversions;
 
 pub use applicable::Applicable;
 pub use default_action::DefaultAction;
@@ -536,13 +537,7 @@ impl Serialize for Selector {
     }
 }
 
-impl TryFrom<String> for Selector {
-    type Error = PolicyError;
-
-    fn try_from(text: String) -> Result<Selector, PolicyError> {
-        text.parse()
-    }
-}
+string_conversions!(Selector);
 
 /// A limit for the rate at which a container sends or receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
