@@ -10,7 +10,7 @@ use ipnetwork::IpNetwork;
 use overlay_common::policy::{Direction, Filter, Query, RuleKey, Sets};
 use overlay_common::rate::burst_ns;
 use overlay_core::model::SubnetAlias;
-use overlay_core::policy::{Resolved, Selector};
+use overlay_core::policy::{PolicyDirection, Resolved, Selector};
 use overlay_core::rules::{Effect, Peer, Rule, RuleSet, RuleSets, digest, query_for};
 
 use super::names::Names;
@@ -160,10 +160,7 @@ impl Tables {
     pub fn denial(&self, ifindex: u32, direction: Direction, query: &Query) -> Option<String> {
         let Sets { network, pod } = self.filter_entry(ifindex)?.sets(direction);
         let denying = |id| Some(&self.filters.sets.get(id)?.0).filter(|it| !it.admits(query));
-        let way = match direction {
-            Direction::Ingress => "ingress",
-            Direction::Egress => "egress",
-        };
+        let way = PolicyDirection::from(direction).name();
         if let Some(set) = denying(network) {
             if self
                 .filters
