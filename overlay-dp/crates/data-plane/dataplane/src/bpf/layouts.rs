@@ -118,13 +118,8 @@ impl Bpf {
     pub fn swap(&mut self) -> Result<()> {
         self.has_taken_over |= self.has_late_hooks();
         for late in std::mem::take(&mut self.late) {
-            let Late {
-                site,
-                kind,
-                interface,
-                ifindex,
-            } = late;
-            if let Err(error) = self.attach_now(site, kind, &interface, ifindex) {
+            let interface = &late.interface;
+            if let Err(error) = self.attach_now(late.site, late.kind, interface, late.ifindex) {
                 tracing::error!(%interface, "can't replace another version's program: {error:#}");
             }
         }

@@ -52,16 +52,7 @@ pub struct PortOptions {
 
 impl Port {
     pub fn new(endpoint: &Endpoint, record: Record, mtu: u32, options: PortOptions) -> Port {
-        let vni = endpoint.vni;
-        let PortOptions {
-            limit,
-            ingress_limit,
-            floating,
-            container_name,
-            is_unidentified,
-            has_own_policies,
-            ..
-        } = options;
+        let (vni, limit) = (endpoint.vni, options.limit);
         let is_v4 = |ip: &[u8; 16]| *ip == map_v4(unmap_v4(ip));
         let ips = || record.ips.iter().map(|(ip, _)| *ip);
         let mut v6 = ips().filter(|ip| !is_v4(ip));
@@ -79,13 +70,13 @@ impl Port {
         Port {
             vni,
             name: endpoint.name.as_str().into(),
-            container_name,
+            container_name: options.container_name,
             record,
             entry,
-            ingress_limit,
-            is_unidentified,
-            has_own_policies,
-            floating: floating.into_iter().map(ip16).collect(),
+            ingress_limit: options.ingress_limit,
+            is_unidentified: options.is_unidentified,
+            has_own_policies: options.has_own_policies,
+            floating: options.floating.into_iter().map(ip16).collect(),
         }
     }
 
