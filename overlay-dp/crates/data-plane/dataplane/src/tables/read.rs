@@ -1,6 +1,7 @@
 //! Read access to the tables: for users, for a restarted agent, and for the slow path.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -100,20 +101,9 @@ impl Tables {
             networks: active().map(|net| (net.vni.get(), net.entry)).collect(),
             fdb: fdb.collect(),
             neighbours: neighbours.collect(),
-            floating: self
-                .floating()
-                .map(|key| (key, MapContents::PRESENT))
-                .collect(),
-            prefixes: self
-                .prefixes
-                .keys
-                .iter()
-                .map(|key| (*key, MapContents::PRESENT))
-                .collect(),
-            paths: self
-                .paths()
-                .map(|key| (key, MapContents::PRESENT))
-                .collect(),
+            floating: present(self.floating()),
+            prefixes: present(self.prefixes.keys.iter().copied()),
+            paths: present(self.paths()),
             vteps: vteps.map(|(ip, vtep)| (*ip, vtep.entry)).collect(),
             slots: HashMap::new(),
             filters: self.filters.ports.clone(),
@@ -398,6 +388,11 @@ impl Tables {
                 .and_then(|vtep| next_hop(self.vtep_entry(&vtep)?)),
         })
     }
+}
+
+/// The contents of a map that serves as a set.
+fn present<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> HashMap<K, u32> {
+    keys.map(|key| (key, MapContents::PRESENT)).collect()
 }
 
 fn next_hop(entry: &VtepEntry) -> Option<NextHop> {
