@@ -119,13 +119,13 @@ impl Datapath {
         inherited: MapContents,
         uplink: &Uplink,
     ) -> Result<Datapath> {
-        let (hooks, plan) = setup::engage(&mut prepared, uplink)?;
+        let hooks = setup::engage(&mut prepared, uplink)?;
         underlay::allow_route_lookups();
         // Addresses may have got other MACs while no agent was running.
         for (address, entry) in &inherited.neighbours {
             prepared.tables.write().neighbour_seen(*address, entry.mac);
         }
-        let settings = prepared.settings;
+        let (settings, plan) = (prepared.settings, prepared.plan);
         Ok(Datapath {
             slow: prepared.slow,
             bpf: prepared.bpf,

@@ -155,18 +155,11 @@ pub async fn crypt_link(host: &Netlink, owner: &str) -> Result<PuntPair> {
 }
 
 /// Attaches the programs to the punt link, the crypt link and the uplink. Programs of an earlier
-/// agent are replaced without a gap. Returns the hooks, and the plan, in which tcx may have
-/// replaced XDP.
-pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<(Vec<Hook>, Plan)> {
-    let Prepared {
-        bpf,
-        punt,
-        crypt,
-        plan,
-        config,
-        ..
-    } = prepared;
-    bpf.set_config(*config)?;
+/// agent are replaced without a gap. Returns the hooks. In the prepared plan, tcx may replace
+/// XDP.
+pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<Vec<Hook>> {
+    let (bpf, punt, crypt) = (&mut prepared.bpf, prepared.punt, prepared.crypt);
+    bpf.set_config(prepared.config)?;
     let (far, near) = (punt.far_ifindex, punt.near_ifindex);
     let mut hooks = vec![
         bpf.attach(
@@ -199,9 +192,8 @@ pub fn engage(prepared: &mut Prepared, uplink: &Uplink) -> Result<(Vec<Hook>, Pl
         )?,
     ];
     set_crypt_offloads()?;
-    let mut plan = plan.clone();
-    hooks.push(hook_uplink(bpf, &mut plan, uplink)?);
-    Ok((hooks, plan))
+    hooks.push(hook_uplink(bpf, &mut prepared.plan, uplink)?);
+    Ok(hooks)
 }
 
 /// Sets the offloads that the punt link needs.
