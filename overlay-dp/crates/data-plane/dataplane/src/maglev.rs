@@ -17,19 +17,17 @@ pub fn table<N: AsRef<str>>(names: &[N], slots: usize) -> Vec<usize> {
     // Sort by name, because hosts may learn of the backends in different orders.
     let mut turns: Vec<usize> = (0..names.len()).collect();
     turns.sort_by_key(|&i| names[i].as_ref());
-    let mut preferences: Vec<Preferences> = turns
+    let mut orders: Vec<_> = turns
         .iter()
-        .map(|&i| Preferences::new(names[i].as_ref(), slots))
+        .map(|&i| preferences(names[i].as_ref(), slots))
         .collect();
     let mut taken: Vec<Option<usize>> = vec![None; slots];
     let mut left = slots;
     'full: loop {
-        for (turn, preferences) in turns.iter().zip(&mut preferences) {
+        for (turn, order) in turns.iter().zip(&mut orders) {
             // `slots` is prime, so it has no common divisor with the step, and each order contains
             // every slot.
-            let free = std::iter::from_fn(|| Some(preferences.next()))
-                .take(slots)
-                .find(|slot| taken[*slot].is_none());
+            let free = order.take(slots).find(|slot| taken[*slot].is_none());
             if let Some(slot) = free {
                 taken[slot] = Some(*turn);
                 left -= 1;
@@ -43,26 +41,10 @@ pub fn table<N: AsRef<str>>(names: &[N], slots: usize) -> Vec<usize> {
 }
 
 /// A backend's order of preference for the slots.
-struct Preferences {
-    next: usize,
-    step: usize,
-    slots: usize,
-}
-
-impl Preferences {
-    fn new(name: &str, slots: usize) -> Preferences {
-        Preferences {
-            next: (hash(name, 0) % slots as u64) as usize,
-            step: (hash(name, 1) % (slots as u64 - 1)) as usize + 1,
-            slots,
-        }
-    }
-
-    fn next(&mut self) -> usize {
-        let slot = self.next;
-        self.next = (slot + self.step) % self.slots;
-        slot
-    }
+fn preferences(name: &str, slots: usize) -> impl Iterator<Item = usize> + use<> {
+    let first = (hash(name, 0) % slots as u64) as usize;
+    let step = (hash(name, 1) % (slots as u64 - 1)) as usize + 1;
+    std::iter::successors(Some(first), move |slot| Some((slot + step) % slots))
 }
 
 /// FNV-1a, with a final mix because names often differ only in their last character.
