@@ -132,8 +132,7 @@ async fn take_step(
     match &request.step {
         Step::Check => local.check().await?,
         Step::Probe(probe) => {
-            let found = probe.run(local.choose_address()?.address, is_member(instance))?;
-            (details.silent, details.is_esp_port_taken) = (found.silent, found.is_esp_port_taken);
+            details = probe.run(local.choose_address()?.address, is_member(instance))?;
         }
         Step::Install(entry) => local.install(entry).await?,
         Step::Keep(entry) => local.keep(entry).await?,
