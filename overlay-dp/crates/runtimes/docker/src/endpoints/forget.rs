@@ -86,8 +86,8 @@ impl Endpoints {
 }
 
 fn unused_addresses(records: &Records, network: &Network) -> Vec<Leftover> {
-    let held = records.held.get(&network.name).into_iter().flatten();
-    let unused = held.filter(|(offset, held)| {
+    let held = records.held.get(&network.name).into_iter();
+    let unused = held.flat_map(|held| held.iter()).filter(|(offset, held)| {
         !held.reserved && records.endpoint_at(network, **offset).is_none()
     });
     unused

@@ -260,8 +260,8 @@ impl Ipam {
             return Ok(());
         }
         let left = self.store.read(|records| {
-            let held = records.held.get(&network.name).into_iter().flatten();
-            held.map(|(offset, _)| *offset).collect::<Vec<_>>()
+            let held = records.held.get(&network.name).into_iter();
+            Vec::from_iter(held.flat_map(|held| held.keys().copied()))
         });
         for offset in left {
             self.release(network, offset, true)?;

@@ -262,7 +262,7 @@ impl Store {
             let Some(network) = network(name) else {
                 continue;
             };
-            for (offset, held) in held {
+            for (offset, held) in held.iter() {
                 addresses.keep_offset(network.vni, &held.key(), *offset, held.mac);
             }
         }

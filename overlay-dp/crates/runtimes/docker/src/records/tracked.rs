@@ -1,7 +1,7 @@
 //! A map that knows which of its entries may have changed.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Serialize};
@@ -107,14 +107,5 @@ impl<K: Ord, V> DerefMut for TrackedMap<K, V> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         self.dirty = None;
         &mut self.entries
-    }
-}
-
-impl<'a, K: Ord, V> IntoIterator for &'a TrackedMap<K, V> {
-    type Item = (&'a K, &'a V);
-    type IntoIter = btree_map::Iter<'a, K, V>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.entries.iter()
     }
 }
