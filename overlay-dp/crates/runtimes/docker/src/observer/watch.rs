@@ -105,27 +105,20 @@ async fn watch_api(client: &Client, submit: impl Fn(Input)) {
     }
 }
 
-fn input_for(
-    Event {
-        kind,
-        action,
-        mut actor,
-        ..
-    }: Event,
-) -> Option<Input> {
-    Some(
-        match (kind.as_str(), actor.attributes.remove("container")) {
-            ("container", _) if action == "health_status: unhealthy" => {
-                Input::ContainerUnhealthy(actor.id)
-            }
-            ("container", _) => Input::ContainerChanged(actor.id),
-            ("network", Some(container)) => Input::ContainerChanged(container),
-            ("service", _) => Input::ServiceChanged(actor.attributes.remove("name")?),
-            ("node", _) if action == "update" => Input::NodeUpdated,
-            // A node that joins or leaves a swarm creates or removes networks.
-            _ => Input::SwarmChanged,
-        },
-    )
+fn input_for(event: Event) -> Option<Input> {
+    let (action, mut actor) = (event.action, event.actor);
+    let container = actor.attributes.remove("container");
+    Some(match (event.kind.as_str(), container) {
+        ("container", _) if action == "health_status: unhealthy" => {
+            Input::ContainerUnhealthy(actor.id)
+        }
+        ("container", _) => Input::ContainerChanged(actor.id),
+        ("network", Some(container)) => Input::ContainerChanged(container),
+        ("service", _) => Input::ServiceChanged(actor.attributes.remove("name")?),
+        ("node", _) if action == "update" => Input::NodeUpdated,
+        // A node that joins or leaves a swarm creates or removes networks.
+        _ => Input::SwarmChanged,
+    })
 }
 
 #[cfg(test)]
