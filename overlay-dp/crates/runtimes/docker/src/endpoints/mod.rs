@@ -53,22 +53,12 @@ impl Endpoints {
         })
     }
 
-    /// Whether an endpoint's network belongs to Swarm.
-    pub(crate) fn is_swarm(&self, record: &DockerEndpoint) -> bool {
-        self.store.read(|records| {
-            records
-                .networks
-                .get(&record.network)
-                .is_some_and(|network| network.swarm)
-        })
-    }
-
     /// Tells the model that an endpoint exists.
     pub(crate) fn submit_created(&self, id: &str, record: &DockerEndpoint) {
         let attachment = Attachment {
             network: record.network.clone(),
             ips: record.ips.clone(),
-            is_swarm: self.is_swarm(record),
+            is_swarm: self.store.read(|records| records.is_swarm(record)),
         };
         self.lifecycle
             .submit(Input::Created(id.to_owned(), attachment));

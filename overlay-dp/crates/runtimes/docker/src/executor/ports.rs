@@ -28,7 +28,7 @@ impl Executor {
         for id in ids {
             let record = self.endpoints.record(&id)?;
             self.endpoints.submit_created(&id, &record);
-            let is_swarm = self.endpoints.is_swarm(&record);
+            let is_swarm = self.store.read(|records| records.is_swarm(&record));
             let port = match self.agent.docker_port(&id).await? {
                 None if record.sandbox.is_none() => continue,
                 // Docker's deletion may have been lost. The port's policies must not apply to the next

@@ -204,6 +204,12 @@ impl Records {
     pub fn has_network(&self, name: &str) -> bool {
         self.networks.values().any(|network| network.name == name)
     }
+
+    /// Whether an endpoint's network belongs to Swarm.
+    pub fn is_swarm(&self, endpoint: &DockerEndpoint) -> bool {
+        let network = self.networks.get(&endpoint.network);
+        network.is_some_and(|network| network.swarm)
+    }
 }
 
 /// The records and their files.

@@ -58,11 +58,8 @@ impl Swarm {
     /// Stops an outdated plugin if it is unused. Returns true if it has.
     async fn stop_outdated_plugin(&self) -> bool {
         let is_used = self.store.read(|records| {
-            let mut networks = records
-                .endpoints
-                .values()
-                .filter_map(|endpoint| records.networks.get(&endpoint.network));
-            networks.any(|network| network.swarm)
+            let mut endpoints = records.endpoints.values();
+            endpoints.any(|endpoint| records.is_swarm(endpoint))
         });
         let is_due = {
             let mut outdated = self.outdated.lock();
