@@ -150,15 +150,12 @@ async fn connect(agent: &Path) -> Result<UnixStream> {
     let is_absent = LAST_ABSENCE
         .lock()
         .is_some_and(|at| at.elapsed() < ABSENCE_WINDOW);
-    let deadline = Instant::now()
-        + if is_absent {
-            Duration::ZERO
-        } else {
-            AGENT_TIMEOUT
-        };
+    let deadline = Instant::now() + AGENT_TIMEOUT;
     loop {
         match UnixStream::connect(agent).await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if !is_absent && Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             done => {
                 *LAST_ABSENCE.lock() = done.is_err().then(Instant::now);
                 return done.context("no overlay-dp agent runs on this node: start it");
