@@ -202,21 +202,14 @@ impl Ipam {
 /// uses yet. It must be the newest, because Docker creates a network's endpoints one by one.
 fn other_half(records: &Records, network: &Network, v4: bool, wanted: Option<u32>) -> Option<u32> {
     let held = records.held.get(&network.name)?;
-    let mut open: Vec<(u64, u32)> = held
-        .iter()
-        .filter(|(offset, held)| {
-            let missing = if v4 {
-                held.v6 && !held.v4
-            } else {
-                held.v4 && !held.v6
-            };
-            missing && wanted.is_none_or(|wanted| wanted == **offset)
-        })
-        .map(|(offset, held)| (held.serial, *offset))
-        .collect();
-    open.sort_unstable();
-    let free = |offset: &u32| records.endpoint_at(network, *offset).is_none();
-    open.into_iter().rev().map(|(_, offset)| offset).find(free)
+    let open = held.iter().filter(|(offset, held)| {
+        let has_only_other_family = held.v4 != v4 && held.v6 == v4;
+        has_only_other_family
+            && wanted.is_none_or(|wanted| wanted == **offset)
+            && records.endpoint_at(network, **offset).is_none()
+    });
+    let (offset, _) = open.max_by_key(|(_, held)| held.serial)?;
+    Some(*offset)
 }
 
 fn address(network: &Network, offset: u32, v4: bool) -> Result<IpAddr> {
