@@ -106,11 +106,7 @@ impl Activation {
 
     /// Whether systemd listens at `socket`, and dockerd doesn't.
     pub fn would_start_docker(&mut self, socket: &Path) -> bool {
-        if self
-            .held
-            .as_ref()
-            .is_some_and(|(link, target)| leads_to(link, target))
-        {
+        if self.holder().is_some() {
             return false;
         }
         let Some(listener) = listener_at(socket) else {
