@@ -215,20 +215,14 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
                 .to_owned(),
         );
     }
-    let about = |text| format!("service '{}' {text}", spec.name);
-    let faults = faults
-        .into_iter()
-        .map(about)
-        .map(|text| swarm_finding(Code::SwarmService, text));
-    let problems = faults.chain(
-        warnings
-            .into_iter()
-            .map(about)
-            .map(|text| swarm_finding(Code::ServiceSetting, text)),
-    );
+    let finding = |code, text: &str| swarm_finding(code, format!("service '{}' {text}", spec.name));
+    let fault = |text: &String| finding(Code::SwarmService, text);
+    let warning = |text: &String| finding(Code::ServiceSetting, text);
+    let mut problems = Vec::from_iter(faults.iter().map(fault));
+    problems.extend(warnings.iter().map(warning));
     ServiceCopy {
         service,
-        problems: problems.collect(),
+        problems,
         is_unsettled,
     }
 }
