@@ -10,6 +10,7 @@ use overlay_api::Publish;
 use serde::Deserialize;
 
 use crate::endpoints::Endpoints;
+use crate::records::DockerEndpoint;
 use crate::wire::short;
 use crate::wire::{EndpointRequest, PORT_MAP};
 
@@ -157,7 +158,9 @@ impl Endpoints {
         for id in all {
             let mut last = None;
             // Docker may have changed the ports in the meantime.
-            while let Some(publish) = self.noted(&id).filter(|now| last.as_ref() != Some(now)) {
+            while let Ok(DockerEndpoint { publish, .. }) = self.record(&id)
+                && last.as_ref() != Some(&publish)
+            {
                 let published = self.agent.publish_docker_ports(&id, publish.clone()).await;
                 result = result.and(published.with_context(|| {
                     format!("can't publish the ports of endpoint {} again", short(&id))
@@ -166,11 +169,6 @@ impl Endpoints {
             }
         }
         result
-    }
-
-    fn noted(&self, id: &str) -> Option<Vec<Publish>> {
-        self.store
-            .read(|records| Some(records.endpoints.get(id)?.publish.clone()))
     }
 
     fn note(&self, id: &str, publish: &[Publish]) -> Result<()> {
