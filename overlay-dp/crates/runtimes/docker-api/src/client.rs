@@ -383,13 +383,10 @@ pub(crate) fn check(status: u16, body: &[u8]) -> Result<()> {
 
 /// The error in a response.
 fn refusal(status: u16, body: &[u8]) -> anyhow::Error {
-    #[derive(Deserialize)]
-    struct Refused {
-        message: String,
-    }
-    match serde_json::from_slice::<Refused>(body) {
-        Ok(refused) => anyhow!("{}", refused.message),
-        Err(_) => anyhow!("Docker returned status {status}"),
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    match response["message"].as_str() {
+        Some(message) => anyhow!("{message}"),
+        None => anyhow!("Docker returned status {status}"),
     }
 }
 
