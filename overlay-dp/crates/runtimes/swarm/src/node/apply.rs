@@ -34,16 +34,12 @@ impl Local<'_> {
         {
             self.wanted = installed;
         }
-        if let Some(Failure {
-            attempt,
-            time,
-            error,
-        }) = record.failure
-            && attempt == self.wanted
-            && time.elapsed().is_ok_and(|elapsed| elapsed < RETRY_DELAY)
+        if let Some(failure) = record.failure
+            && failure.attempt == self.wanted
+            && failure.time.elapsed().is_ok_and(|age| age < RETRY_DELAY)
             && self.observe().await?.agent() == Agent::Outdated
         {
-            bail!(error);
+            bail!(failure.error);
         }
         self.install(entry).await
     }
