@@ -141,12 +141,12 @@ impl Model {
 
     /// Whether Docker was in a swarm when it was last asked.
     pub fn is_swarm_member(&self) -> bool {
-        self.swarm.is_member()
+        self.swarm.is_member
     }
 
     /// Whether Docker is connected, and was a manager of a swarm when it was last asked.
     pub fn is_swarm_manager(&self) -> bool {
-        self.swarm.is_manager()
+        self.swarm.is_manager
     }
 
     /// What is wrong, including the jobs that keep failing.

@@ -32,8 +32,8 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(30);
 /// This node's role in Swarm, and what has changed there.
 #[derive(Default)]
 pub struct SwarmSchedule {
-    is_member: bool,
-    is_manager: bool,
+    pub(super) is_member: bool,
+    pub(super) is_manager: bool,
     /// Since when the node is known to be in no swarm.
     left: Option<Instant>,
     /// The end of the last [`HANDOVER_DELAY`].
@@ -52,14 +52,6 @@ pub struct SwarmSchedule {
 }
 
 impl SwarmSchedule {
-    pub fn is_member(&self) -> bool {
-        self.is_member
-    }
-
-    pub fn is_manager(&self) -> bool {
-        self.is_manager
-    }
-
     pub fn problems(&self) -> impl Iterator<Item = &Finding> {
         self.problems
             .iter()
