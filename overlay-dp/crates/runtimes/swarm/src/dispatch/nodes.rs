@@ -10,6 +10,7 @@ use overlay_docker::installation::NAME;
 use overlay_docker_api::{Client, Node};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::Dispatcher;
 use crate::releases::check_agent;
@@ -135,20 +136,16 @@ impl<'a> Nodes<'a> {
 
     /// Reads from this node's agent.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        self.request(path.to_owned(), None).await
+        self.request(path, None).await
     }
 
     /// Sends a request with a body to this node's agent.
     pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.request(path.to_owned(), Some(serde_json::to_value(body)?))
-            .await
+        self.request(path, Some(serde_json::to_value(body)?)).await
     }
 
-    async fn request<T: DeserializeOwned>(
-        &self,
-        path: String,
-        body: Option<serde_json::Value>,
-    ) -> Result<T> {
+    async fn request<T: DeserializeOwned>(&self, path: &str, body: Option<Value>) -> Result<T> {
+        let path = path.to_owned();
         let work = Work::Request { path, body };
         let findings = if is_agents_container() || agent_runs(self.instance).await {
             Some(work.run(self.client, self.instance).await?)
