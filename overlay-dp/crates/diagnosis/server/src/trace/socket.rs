@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use overlay_agent::{ContainerPort, closed_mapping, peer};
+use overlay_api::Publish;
 use overlay_api::trace::{Protocol, Step, StepKind};
 use overlay_common::resolver::{AGENT, DOCKER};
 use overlay_core::model::HostId;
@@ -132,20 +133,11 @@ fn target_port(ctx: &Ctx, port: &ContainerPort, protocol: Protocol, published: u
     let service = ctx
         .cluster
         .state(|state| state.find_service(port.endpoint.service.as_ref()?).cloned());
-    let of_service = service
-        .iter()
-        .flat_map(|service| &service.publish)
-        .map(|port| (port.protocol.into(), port.host_ports(), port.port));
-    let own = port
-        .publish
-        .iter()
-        .map(|port| (port.protocol, port.host_ports(), port.port));
-    let (_, range, first) = of_service
-        .chain(own)
-        .find(|(own, range, _)| *own == protocol && range.contains(published))?;
-    first
-        .checked_add(published - range.first)
-        .filter(|target| *target != published)
+    let of_service = service.into_iter().flat_map(|service| service.publish);
+    let mut all = of_service.map(Publish::from).chain(port.publish.clone());
+    let found = all.find(|own| own.protocol == protocol && own.host_ports().contains(published))?;
+    let target = found.port.checked_add(published - found.host_port)?;
+    (target != published).then_some(target)
 }
 
 impl Delivery<'_> {
