@@ -47,7 +47,8 @@ pub struct Http {
     client: Ns,
     addresses: Vec<SocketAddr>,
     header: &'static str,
-    requests: u64,
+    /// How many have been answered.
+    pub requests: u64,
     /// Whether host1 sends all requests through the tunnel.
     is_tunnelled: bool,
     _port: Option<Published>,

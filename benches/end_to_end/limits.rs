@@ -67,6 +67,8 @@ pub fn limits(metric: Metric, wire: Option<Wire>) -> Vec<Limit> {
         (Metric::LookupRate(_), _) => vec![(Swarm, Mesh, 1.50)],
         (Metric::LookupLatency(_), _) => vec![(Swarm, Mesh, 1.00)],
         (Metric::ByName, _) => vec![(Swarm, Mesh, 1.20)],
+        // The rates have the limits, and this only explains them.
+        (Metric::RequestCpu | Metric::NetworkCpu, _) => vec![],
         (Metric::ToSocket, _) => vec![(Auto, Kernel, 1.5)],
         (Metric::Encap, _) => vec![(Xdp, Kernel, 6.8)],
         (Metric::Decap, _) => vec![(Xdp, Kernel, 6.6)],

@@ -39,6 +39,7 @@ mod plot;
 mod published;
 mod redirect;
 mod report;
+mod request_cost;
 mod round_trip;
 mod routed;
 mod run;

@@ -23,6 +23,7 @@ pub enum Case {
     Bystander(Bystander, Requests),
     Lookups(Name),
     ByName,
+    RequestCost,
     ToSocket,
     Encap,
     Decap,
@@ -62,7 +63,7 @@ impl Case {
             ]
             .map(Case::Lookups),
         );
-        all.push(Case::ByName);
+        all.extend([Case::ByName, Case::RequestCost]);
         all
     }
 
@@ -70,7 +71,11 @@ impl Case {
     pub fn is_http(self) -> bool {
         matches!(
             self,
-            Case::Http(_) | Case::Published(..) | Case::Bystander(..) | Case::ByName
+            Case::Http(_)
+                | Case::Published(..)
+                | Case::Bystander(..)
+                | Case::ByName
+                | Case::RequestCost
         )
     }
 
@@ -81,7 +86,9 @@ impl Case {
     pub fn is_for(self, peer: Peer) -> bool {
         match self {
             _ if peer.is_older() => matches!(self, Case::Published(Task::Remote, _)),
-            Case::Bystander(..) | Case::Lookups(_) | Case::ByName => peer.has_tasks(),
+            Case::Bystander(..) | Case::Lookups(_) | Case::ByName | Case::RequestCost => {
+                peer.has_tasks()
+            }
             _ if peer.has_tasks() => self.is_http(),
             _ if peer != Peer::Xdp && peer.xdp_port_hook().is_some() => {
                 Case::ON_ANY_WIRE.contains(&self) || self == Case::Loaded
@@ -122,6 +129,7 @@ impl Case {
             Case::Bystander(bystander, requests) => vec![Metric::Bystander(bystander, requests)],
             Case::Lookups(name) => vec![Metric::LookupRate(name), Metric::LookupLatency(name)],
             Case::ByName => vec![Metric::ByName],
+            Case::RequestCost => vec![Metric::RequestCpu, Metric::NetworkCpu],
             Case::ToSocket => vec![Metric::ToSocket],
             Case::Encap => vec![Metric::Encap],
             Case::Decap => vec![Metric::Decap],
@@ -151,6 +159,8 @@ pub enum Metric {
     LookupRate(Name),
     LookupLatency(Name),
     ByName,
+    RequestCpu,
+    NetworkCpu,
     ToSocket,
     Encap,
     Decap,
@@ -169,6 +179,7 @@ impl Metric {
             | Metric::Bystander(..)
             | Metric::LookupRate(_)
             | Metric::ByName => "k/s",
+            Metric::RequestCpu | Metric::NetworkCpu => "CPU µs",
             Metric::UdpLoss => "%",
             Metric::RepeatedSyns => "per turn",
             Metric::Stream => "Gbit/s",
@@ -190,6 +201,7 @@ impl Metric {
             Metric::UdpP50 | Metric::UdpP99 | Metric::TcpP50 | Metric::TcpP99 => false,
             Metric::LoadedP50 | Metric::LoadedP99 | Metric::LookupLatency(_) => false,
             Metric::UdpLoss | Metric::StreamCpu | Metric::RepeatedSyns => false,
+            Metric::RequestCpu | Metric::NetworkCpu => false,
             Metric::HttpKeepAlive
             | Metric::HttpClose
             | Metric::HttpLarge
@@ -252,6 +264,8 @@ impl fmt::Display for Metric {
             Metric::LookupRate(Name::BesideUpdate) => "lookup beside an update, rate",
             Metric::LookupLatency(Name::BesideUpdate) => "lookup beside an update, latency",
             Metric::ByName => "lookup and connection",
+            Metric::RequestCpu => "cost of a request",
+            Metric::NetworkCpu => "cost of a request, the network's part",
             Metric::RepeatedSyns => "published alternating HTTP, repeated SYNs",
             Metric::ToSocket => "live frames to a socket",
             Metric::Encap => "live frames encap",

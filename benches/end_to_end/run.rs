@@ -19,6 +19,7 @@ use crate::lookups::{ByName, Lookups};
 use crate::metric::Case;
 use crate::peer::Peer;
 use crate::report::{Line, Series};
+use crate::request_cost::RequestCost;
 use crate::round_trip::{Protocol, RoundTrips};
 use crate::stream::Stream;
 use crate::udp_rate::UdpRate;
@@ -218,6 +219,7 @@ fn open<'a>(case: Case, bed: &'a Bed, args: &Args) -> Result<Box<dyn Probe + 'a>
         Case::Bystander(bystander, requests) => Box::new(Http::beside(requests, bystander, bed)?),
         Case::Lookups(name) => Box::new(Lookups::open(name, bed)?),
         Case::ByName => Box::new(ByName::open(bed)?),
+        Case::RequestCost => Box::new(RequestCost::open(bed)?),
         Case::ToSocket => Box::new(ToSocket::open(bed, args.watching_cpu)?),
         Case::Encap => Box::new(ToSink::encap(bed, args.watching_cpu)?),
         Case::Decap => Box::new(ToSink::decap(bed, args.watching_cpu)?),
@@ -227,6 +229,8 @@ fn open<'a>(case: Case, bed: &'a Bed, args: &Args) -> Result<Box<dyn Probe + 'a>
 fn length(case: Case) -> Duration {
     let millis = match case {
         Case::Loaded => 250,
+        // Idle times have steps of 10 ms, and wrk's start must not count much.
+        Case::RequestCost => 585,
         _ if case.is_http() && test_mode() => 250,
         // wrk looks for its end every 100 ms. Many short turns cancel more of the machine's noise than a few long ones.
         _ if case.is_http() => 85,
