@@ -91,6 +91,9 @@
   expect('only those two have findings', findings().map((text) => text.split('see ')[0]),
     ['service zero: all of its counted connections fail', 'service some: 10 % of its counted connections fail']);
 
+  await report({ a: { held: { idle7: 2 } }, b: { held: { idle7: 1 } } });
+  expect('held connections are counted, and come first', cells('services')[0].slice(0, 2).map((cell) => cell.textContent), ['idle7', '0/0, held (3 waiting)']);
+
   // One host loses packets.
   const losses = (...subjects) => ({ findings: subjects.map((subject) => ({ level: 'fault', code: 'packet-loss', subject, problem: 'lost', remedy: '' })) });
   await report({ a: losses('c'), b: losses('c'), c: losses('a', 'b') });

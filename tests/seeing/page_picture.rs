@@ -1,4 +1,4 @@
-//! Takes the manual's picture of the status page: a shop whose search service refuses its clients.
+//! Takes the manual's picture of the status page: a shop whose search service has stopped listening.
 //!
 //! ```text
 //!   outside ── router ─┬─ host1: proxy, web, api, db
@@ -55,7 +55,8 @@ fn write_the_manuals_picture() {
                 let _ = Told::connect(client, *server);
             }
             page.value(SHOWS_ALL).is_ok_and(|shows| shows == true)
-        })?;
+        })
+        .with_context(|| page.value("document.body.innerText").unwrap_or_default())?;
         let height = page.value("byId('connections').getBoundingClientRect().bottom + 12")?;
         let clip = json!({"x": 0, "y": 0, "width": 1280, "height": height, "scale": 1});
         let options = json!({"clip": clip, "captureBeyondViewport": true});
@@ -71,14 +72,16 @@ fn start_shop(lab: &Lab) -> Result<Vec<Call>> {
     let host = lab.host(1);
     host.overlay("network create shop")?;
     let (mut clients, mut servers) = (BTreeMap::new(), BTreeMap::new());
+    let mut last_server = None;
     for (index, (name, port, tasks, _)) in SERVICES.into_iter().enumerate() {
         let publish = if name == "proxy" {
             "--publish 443:443"
         } else {
             ""
         };
-        let service =
-            host.overlay_json(&format!("service create {name} --network shop {publish}"))?;
+        let service = host.overlay_json(&format!(
+            "service create {name} --network shop --hold 0 {publish}"
+        ))?;
         let vip: IpAddr = serde_json::from_value(service["vips"][0].clone())?;
         servers.insert(name, (vip, port));
         for number in 1..=tasks {
@@ -86,9 +89,7 @@ fn start_shop(lab: &Lab) -> Result<Vec<Call>> {
             let ns = lab.add_container(&format!("{name}{number}"))?;
             let options = format!("--network shop --service {name}");
             Container::attach(lab.host(1 + (index + number) % 2), &ns, &task, &options)?;
-            if name != "search" {
-                Teller::serve(&ns, port, &task)?;
-            }
+            last_server = Some(Teller::serve(&ns, port, &task)?);
             clients.insert(name, ns);
         }
     }
@@ -106,5 +107,12 @@ fn start_shop(lab: &Lab) -> Result<Vec<Call>> {
             calls.push((clients[caller].clone(), servers[name]));
         }
     }
+    // Audit mode only records connections that were accepted.
+    for (client, server) in &calls {
+        wait_until("the shop works", Duration::from_secs(20), || {
+            Told::connect(client, *server).is_ok()
+        })?;
+    }
+    last_server.context("no search service")?.close()?;
     Ok(calls)
 }
