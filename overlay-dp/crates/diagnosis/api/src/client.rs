@@ -1,5 +1,7 @@
 //! The client of the agent's API.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow, bail};
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -8,12 +10,15 @@ use hyper::{Method, Request, StatusCode, Uri, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
 use crate::requests::check_agent;
 use crate::{AgentVersion, ErrorBody, InUse, Instance, Unavailable, http};
 
 /// Maximum size of an answer, in bytes.
 const ANSWER_LIMIT: usize = 256 << 20;
+/// How long the request for the version may take. It needs no work, and the kernel connects to a frozen agent too.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether an agent answers on the instance's socket.
 pub async fn agent_runs(instance: &Instance) -> bool {
@@ -132,7 +137,9 @@ impl Connection {
 
     async fn version(&mut self) -> Result<String> {
         let uri = Uri::from_static("/v1/version");
-        let (status, bytes) = self.exchange(Method::GET, uri, None).await?;
+        let response = timeout(VERSION_TIMEOUT, self.exchange(Method::GET, uri, None)).await;
+        let frozen = "the agent runs, but doesn't answer: kill it, and start it again";
+        let (status, bytes) = response.ok().context(frozen)??;
         if status == StatusCode::NOT_FOUND {
             return Ok("0.3.0 or earlier".to_owned());
         }
@@ -186,4 +193,20 @@ fn body_or_error(status: StatusCode, bytes: Bytes) -> Result<Bytes> {
         }
     }
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_to_a_frozen_agent_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let instance = Instance::new("frozen")
+            .unwrap()
+            .at(dir.path().join("socket"));
+        let _listener = tokio::net::UnixListener::bind(instance.socket()).unwrap();
+        let error = get::<()>(&instance, "/v1/status").await.unwrap_err();
+        assert!(error.to_string().contains("doesn't answer"), "{error}");
+    }
 }
