@@ -23,17 +23,7 @@ pub fn sends_only_from_outside(lab: &Lab, overlay: &Overlay) -> Result<()> {
     wait_until("host2 knows that network", Duration::from_secs(10), || {
         host.overlay("verify").is_ok()
     })?;
-    client
-        .ns
-        .run(&format!("ip route add 198.51.100.9 via {}", router.ip))?;
-    let traced = lab
-        .host(1)
-        .overlay(&format!("trace {} 198.51.100.9", client.name))?;
-    ensure!(
-        traced.contains("through the container gw") && traced.contains("allow-ip"),
-        "{traced}"
-    );
-    client.ns.run("ip route del 198.51.100.9")?;
+    is_traced(lab, client, &router)?;
     let socket = client.ns.within(|| Ok(UdpSocket::bind("[::]:9")?))?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
     // Those that must not arrive come first.
@@ -55,4 +45,34 @@ pub fn sends_only_from_outside(lab: &Lab, overlay: &Overlay) -> Result<()> {
         }
     }
     router.detach(host)
+}
+
+/// `trace` follows a client's own route. The router forwards nothing.
+fn is_traced(lab: &Lab, client: &Container, router: &Container) -> Result<()> {
+    router.ns.run("sysctl -w net.ipv4.ip_forward=0")?;
+    for (via, options, words) in [
+        (
+            &*router.ip.to_string(),
+            "",
+            "Nothing that was checked stops it.",
+        ),
+        (
+            &router.ip.to_string(),
+            "--connect",
+            "through gw, and no reply comes back",
+        ),
+        (
+            "10.0.0.101",
+            "",
+            "through 10.0.0.101, which no container has",
+        ),
+    ] {
+        client
+            .ns
+            .run(&format!("ip route replace 198.51.100.9 via {via}"))?;
+        let trace = format!("trace {} 198.51.100.9 --port 80 {options}", client.name);
+        let traced = lab.host(1).overlay_any(&trace)?;
+        ensure!(traced.stdout.contains(words), "{traced:?}");
+    }
+    client.ns.run("ip route del 198.51.100.9").map(drop)
 }

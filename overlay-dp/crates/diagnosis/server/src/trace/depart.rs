@@ -51,11 +51,22 @@ pub async fn depart(
     let src = of_family(&port.endpoint.ips, dst)
         .with_context(|| format!("'{from}' has no address of the family of {dst}"))?;
     let mut walked = Walk::new(ctx, ask, network, port, src, dst).send().await?;
-    let router = routing_container(ctx, ports, port, (src, dst)).await;
-    if let Some(router) = router.as_ref().filter(|_| walked[0].good) {
-        let says = format!("{from} routes it through the container {router}");
-        let step = Step::new(&walked[0].host, "route", true, says);
-        walked.splice(1.., [step.unchecked(format!("the path through {router}"))]);
+    let router = other_gateway(ctx, ports, port, (src, dst)).await;
+    if let Some((via, owner)) = router.as_ref().filter(|_| walked[0].good) {
+        let step = Step::new(&walked[0].host, "route", true, "");
+        let step = match owner {
+            Some(owner) => step
+                .says(format!("{from} routes it through the container {owner}"))
+                .unchecked(format!(
+                    "whether {owner} forwards it, and has the option allow-ip for {dst}"
+                )),
+            None => step
+                .fails(format!(
+                    "{from} routes it through {via}, which no container has"
+                ))
+                .advice("correct the routes inside that container"),
+        };
+        walked.splice(1.., [step]);
     }
     // With --network, `ports` lacks the container's other networks.
     let mut siblings = ctx.ports().await?;
@@ -87,16 +98,15 @@ pub async fn depart(
         })
         .await;
     }
-    // Only that container's host knows its options, but the real connection shows whether they suffice.
-    if let Some((router, last)) = router.zip(steps.last_mut())
+    // Only that container's host knows its options, so they are suspected if a real connection gets no response.
+    if let Some(((_, Some(owner)), last)) = router.zip(steps.last_mut())
         && last.at == "route"
-        && connection != Some(Connection::Established)
+        && let Some(Connection::Failed { refused: false, .. }) = connection
     {
-        let cause = format!(
-            "{from} routes it through {router}, whose packets from other addresses are dropped as spoofed unless it has the option allow-ip"
-        );
+        let cause = format!("{from} routes it through {owner}, and no reply comes back");
         *last = last.clone().cause(cause).advice(format!(
-            "give {router} --allow-ip, or with Docker the driver-opt overlay-dp.allow-ip, for a prefix that has {dst}"
+            "{owner} must forward it, and needs --allow-ip or Docker's driver-opt overlay-dp.allow-ip for \
+             {dst}, or else the replies are dropped as spoofed"
         ));
     }
     if is_unready && Step::worst(&steps).is_none() {
@@ -121,20 +131,32 @@ pub async fn depart(
     Ok(trace)
 }
 
-/// The name of the container that is the gateway of the sender's route, if it is one.
-async fn routing_container(
+/// The next hop of the sender's route, if that is in one of its networks but not their gateway, with the name of
+/// the container that has it. A floating address stands for its holder.
+async fn other_gateway(
     ctx: &Ctx,
     ports: &[(Network, ContainerPort)],
     port: &ContainerPort,
     (src, dst): (IpAddr, IpAddr),
-) -> Option<String> {
+) -> Option<(IpAddr, Option<String>)> {
     // `check_sender` reports a container whose routes can't be read.
     let netns = port.open_container(&Netlink::new().ok()?).await.ok()?;
     let via = Netlink::gateway_inside(&netns, dst, src).await.ok()??;
     let mut networks = ports.iter().map(|(network, _)| network);
     let network = networks.find(|network| network.offset_of(via).is_some())?;
-    let found = resolve::tasks_at(ctx, network, &[via]).await.pop()?;
-    (!found.endpoint.router).then_some(found.endpoint.name)
+    if network.gateways().any(|gateway| gateway == via) {
+        return None;
+    }
+    match resolve::tasks_at(ctx, network, &[via]).await.pop() {
+        Some(found) => (!found.endpoint.router).then_some((via, Some(found.endpoint.name))),
+        None => {
+            let offset = network.offset_of(via)?;
+            let floats = ctx
+                .cluster
+                .state(|state| state.is_floating(network.vni, offset));
+            Some((via, floats.then(|| via.to_string())))
+        }
+    }
 }
 
 /// Adds the sender's own routes and rules to the first of the steps.
