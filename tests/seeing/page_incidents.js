@@ -9,7 +9,7 @@
   const cells = (table) => all(`#${table} tr:has(td)`).map((line) => [...line.cells]);
   const serviceCells = (name) => cells('services').find(([first]) => first.textContent === name).slice(1, 4);
   const shown = (name) => serviceCells(name).map((cell) => cell.textContent).concat(serviceCells(name)[0].className);
-  const findings = () => cells('findings').map(([, , , subject, text]) => subject.textContent + ': ' + text.textContent);
+  const findings = () => cells('findings:not([hidden])').map(([, , , subject, text]) => subject.textContent + ': ' + text.textContent);
   const oldSections = () => all('section.old h2').map((title) => title.id);
 
   const [real, hosts] = [now, ['a', 'b', 'c']];
@@ -35,7 +35,7 @@
     hosts: hosts.map((name) => ({ ...real.hosts[0], id: name, name, state: name === down ? 'down' : 'alive' })),
     services: services.map((name) => ({ ...real.services[0], name, vni: 1, swarm: null, publish: [] })),
     containers: tasks.map((task) => task.split('@'))
-      .map(([service, host]) => ({ ...real.containers[0], name: service + '.' + host, service, vni: 1, host, host_name: host, ready: true })),
+      .map(([service, host]) => ({ ...real.containers[0], name: service + '.' + host, service, vni: 1, host, host_name: host, ready: host !== down })),
   });
   const report = (parts = {}) => {
     clock += 1000;
@@ -66,6 +66,10 @@
   showAge();
   expect('so is what needs one that hangs', oldSections(), ['h-connections']);
 
+  // The agents keep the tasks of a host whose data path still answers.
+  await overview(['web'], ['web@b'], 'b');
+  expect('that is no outage', [shown('web')[0], shown('web')[3], findings()], ['0/1, 1 unknown', 'warn', []]);
+
   // A host is cut off.
   await overview(['web', 'db'], ['web@a', 'web@b', 'db@b']);
   await respond('connections', { edges: [edge('web', 'db')], incomplete: [] });
@@ -75,7 +79,7 @@
   const boxes = () => all('#connections g').map((box) => [box.dataset.end, box.classList.contains('failing')]).sort();
   expect('the lost tasks are counted', [shown('web'), shown('db')], [['1/2, 1 lost', '?', '?', 'warn'], ['0/1, 1 lost', '?', '?', 'bad']]);
   expect('the picture keeps the service', [boxes(), all('#connections path.old').length], [[['service:db', true], ['service:web', false]], 1]);
-  expect('the outage comes first', findings()[0], "service db: it has no ready task (lost with b)see 'overlay-dp service ps db'");
+  expect('the outage comes first', findings()[0], "service db: it has no ready task (lost with b)bring b back, or start a task of it");
   open();
   await overview(['web', 'db'], ['web@a'], 'b');
   await report({ a: { connections: { db: [1, 0] } }, b: { error: 'it is down' } });

@@ -26,15 +26,17 @@ function joinLosses(losses) {
 }
 
 /** What only the sum of all hosts shows about a service. */
-function serviceFinding({ service, ready, lost, accepted, failed, isFailing, isDown }) {
-  const lostOn = lost.length ? ` (lost with ${[...new Set(lost.map((task) => task.host_name))].join(', ')})` : '';
+function serviceFinding({ service, hasTasks, ready, lost, accepted, failed, isFailing, isDown }) {
+  const lostOn = [...new Set(lost.map((task) => task.host_name))].join(', ');
   const share = accepted ? Math.min(99, Math.round(100 * failed / (accepted + failed))) + ' %' : 'all';
   const problems = [
-    ...(isDown ? ['it has no ready task' + lostOn] : []),
+    ...(isDown ? ['it has no ready task' + (lostOn && ` (lost with ${lostOn})`)] : []),
     ...(isFailing ? [`${share} of its counted connections fail`] : []),
   ];
-  const command = service.swarm && !ready.length ? 'docker service ps --no-trunc' : 'overlay-dp service ps';
-  return { level: 'outage', code: '', subject: 'service ' + service.name, problem: problems.join(', and '), remedy: `see '${command} ${service.name}'`, on: [] };
+  const see = (command) => `see '${command} ${service.name}'`;
+  const remedy = service.swarm && !ready.length ? see('docker service ps --no-trunc')
+    : hasTasks ? see('overlay-dp service ps') : (lostOn && `bring ${lostOn} back, or `) + 'start a task of it';
+  return { level: 'outage', code: '', subject: 'service ' + service.name, problem: problems.join(', and '), remedy, on: [] };
 }
 
 /** Shows each finding once, with those that harm clients first. `services` are in the order of their harm. */

@@ -91,7 +91,6 @@ function showFacts(o) {
     return fact;
   }));
   byId('host').textContent = s.host_name;
-  document.title = s.host_name + ' - overlay-dp';
 }
 
 /** What one host measures of another one. */

@@ -68,7 +68,7 @@ function rememberTasks(overview) {
 }
 
 /** A service's tasks and connections, and whether they are `good`, worth a `warn`, `bad`, or unknown. */
-function assess(service, tasks, lost, areTasksKnown) {
+function assess(service, tasks, { lost, silent, areTasksKnown }) {
   const hosts = health ?? [];
   const ready = tasks.filter((task) => task.ready);
   // Only Swarm's managers know how many tasks it wants.
@@ -76,7 +76,8 @@ function assess(service, tasks, lost, areTasksKnown) {
   const wanted = told ?? tasks.length + lost.length;
   const isKnown = told !== undefined || (!service.swarm && areTasksKnown);
   const [accepted, failed] = connectionRates?.get(service.name) ?? [0, 0];
-  const replicas = told === 0 ? '' : !ready.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown && hasAllRates() ? 'good' : '';
+  // Tasks go on serving while only their agent is silent, although nobody vouches for them.
+  const replicas = told === 0 ? '' : !ready.length && !silent.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown && hasAllRates() ? 'good' : '';
   const isFailing = failed > FAILING_SHARE * (accepted + failed);
   const holds = hosts.filter((host) => Object.hasOwn(host.held, service.name));
   const waiting = holds.length ? holds.reduce((sum, host) => sum + host.held[service.name], 0) : null;
@@ -84,11 +85,11 @@ function assess(service, tasks, lost, areTasksKnown) {
   const isUsed = wanted > 0 || waiting !== null || usedServices.has(service.name.toLowerCase()) ||
     hosts.some((host) => Object.hasOwn(host.connections, service.name));
   const isDown = replicas === 'bad' && isUsed;
-  return { service, ready, lost, replicas, waiting, accepted, failed, isFailing, isDown, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
+  return { service, hasTasks: tasks.length > 0, ready, lost, silent, replicas, waiting, accepted, failed, isFailing, isDown, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
 }
 
 function rank({ state, isFailing, isDown }) {
-  return isFailing || isDown ? 0 : state === 'warn' ? 1 : state === 'bad' ? 2 : 3;
+  return isFailing || isDown ? 0 : state === 'warn' ? 1 : state === 'bad' ? 3 : 2;
 }
 
 /** Assesses all services, and orders them by the harm to their clients. */
@@ -96,13 +97,16 @@ function assessAll(overview) {
   const byService = (tasks) => new Map(grouped(tasks, (task) => task.vni + '/' + task.service.toLowerCase()));
   const tasks = overview.containers.filter((task) => task.service);
   const withTasks = new Set(tasks.map((task) => task.host));
-  const away = overview.hosts.filter((host) => host.state !== 'alive' && !withTasks.has(host.id));
-  const [present, lost] = [byService(tasks), byService(away.flatMap((host) => lastTasks.get(host.id) ?? []))];
-  const areTasksKnown = away.every((host) => lastTasks.has(host.id));
+  const notAlive = new Set(overview.hosts.filter((host) => host.state !== 'alive').map((host) => host.id));
+  const away = [...notAlive].filter((host) => !withTasks.has(host));
+  const [present, lost] = [byService(tasks), byService(away.flatMap((host) => lastTasks.get(host) ?? []))];
+  const areTasksKnown = away.every((host) => lastTasks.has(host));
   const harm = ({ isFailing, failed, waiting }) => (isFailing ? failed : 0) + waiting;
   return overview.services.map((service) => {
     const key = service.vni + '/' + service.name.toLowerCase();
-    return assess(service, present.get(key) ?? [], lost.get(key) ?? [], areTasksKnown);
+    const own = present.get(key) ?? [];
+    const silent = own.filter((task) => !task.ready && notAlive.has(task.host));
+    return assess(service, own, { lost: lost.get(key) ?? [], silent, areTasksKnown });
   }).sort((a, b) => rank(a) - rank(b) || harm(b) - harm(a) || byName(a.service.name, b.service.name));
 }
 
@@ -112,6 +116,7 @@ function showHealth() {
   failingServices = new Set(services.filter((each) => rank(each) === 0).map(({ service }) => 'service:' + service.name));
   if (now) showServices(services);
   if (health) showFindings(services);
+  if (now) document.title = (failingServices.size ? `(${failingServices.size} failing) ` : '') + now.status.host_name + ' - overlay-dp';
   if (connections) showConnections();
 }
 
@@ -125,8 +130,9 @@ function showServices(all) {
     const digits = rate.toFixed(rate < 10 ? 1 : 0);
     return hasAllRates() ? digits : rate ? '≥ ' + digits : '?';
   };
-  const serviceRow = ({ service, ready, lost, wanted, replicas, waiting, accepted, failed, isFailing, state }) => {
-    const tasks = ready.length + '/' + wanted + (lost.length ? ', ' + lost.length + ' lost' : '') + (waiting === null ? '' : `, held (${waiting} waiting)`);
+  const serviceRow = ({ service, ready, lost, silent, wanted, replicas, waiting, accepted, failed, isFailing, state }) => {
+    const tasks = ready.length + '/' + wanted + (lost.length ? ', ' + lost.length + ' lost' : '') +
+      (silent.length ? ', ' + silent.length + ' unknown' : '') + (waiting === null ? '' : `, held (${waiting} waiting)`);
     const hosts = [...new Set(ready.map((task) => task.host_name))].sort(byName);
     return row([
       make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', tasks, replicas),
@@ -140,8 +146,8 @@ function showServices(all) {
   const groups = [
     ['failing', ranked(0)],
     ['short of tasks', ranked(1)],
-    ['without tasks', ranked(2)],
-    ...grouped(ranked(3), ({ service }) => groupTitle(stack(service), service.network)),
+    ...grouped(ranked(2), ({ service }) => groupTitle(stack(service), service.network)),
+    ['unused', ranked(3)],
   ];
   fill('services', header, groups.filter(([, services]) => services.length).flatMap(([title, services]) => {
     return [row([Object.assign(make('th', title), { colSpan: header.length })]), ...services.map(serviceRow)];
