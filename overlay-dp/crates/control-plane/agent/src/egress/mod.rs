@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use bound::BoundPorts;
 pub use conflicts::{check_new_ports, is_tcp_published};
 pub(crate) use firewall::withdraw;
-pub use firewall::{Departure, Entry, has_changed_host, misrouted_reply, number_of, restore_host};
+pub use firewall::{Departure, Entry, has_changed_host, misrouted_reply, restore_host};
 use firewall::{EgressInterface, Firewall, Owner, PortOptions, Rules, SandboxTables};
 use reply_routes::ReplyRoutes;
 pub use routers::CreateRouter;

@@ -4,7 +4,6 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
-use overlay_api::PortProtocol;
 use overlay_common::wire::PROTO_TCP;
 use overlay_host::{Netlink, Routed};
 use overlay_netfilter::firewall::{Connection, Endpoint, Nat, Prediction, Publisher, Route, USERS};
@@ -12,7 +11,6 @@ use overlay_netfilter::nftables::Family;
 
 use super::inspect::{ANYWHERE, indexed, interface_to, named, with_firewall};
 use super::messages::{Obstacle, obstacle};
-use crate::egress::number_of;
 
 /// What to do if Docker's own rules are gone.
 pub const RESTORE_RULES: &str =
@@ -59,17 +57,19 @@ pub async fn closed_bridge(bridge: &str, source: IpAddr) -> Result<Option<String
 }
 
 /// Describes what stops a client's connections to a port of this host that Docker leads to `server`.
+/// `protocol` is the IP protocol's number.
 ///
 /// # Errors
 /// Fails if the host's routes or rules can't be read.
 pub async fn closed_mapping(
-    (protocol, port): (PortProtocol, u16),
+    protocol: u8,
+    port: u16,
     client: IpAddr,
     server: SocketAddr,
 ) -> Result<Option<Obstacle>> {
     let host = Netlink::new()?;
     let connection = Connection {
-        protocol: number_of(protocol),
+        protocol,
         input: interface_to(&host, client).await?,
         route: Route::Forward(interface_to(&host, server.ip()).await?),
         client: Endpoint::at(client).with_port(Endpoint::CLIENT_PORT),

@@ -9,6 +9,7 @@ use overlay_agent::{ContainerPort, closed_mapping, peer};
 use overlay_api::Publish;
 use overlay_api::trace::{Protocol, Step, StepKind};
 use overlay_common::resolver::{AGENT, DOCKER};
+use overlay_common::wire::{PROTO_TCP, PROTO_UDP};
 use overlay_core::model::HostId;
 use overlay_host::Netlink;
 use overlay_host::tcp_diag::{self, Listener};
@@ -60,10 +61,11 @@ impl Sockets {
             None => None,
         };
         let to = SocketAddr::new(own.unwrap_or(self.container), self.port);
-        let published = self.protocol.port_protocol().zip(self.published);
-        if let Some((published, client)) = published.zip(self.client)
+        let is_tcp = self.protocol == Protocol::Tcp;
+        let protocol = if is_tcp { PROTO_TCP } else { PROTO_UDP };
+        if let Some((published, client)) = self.published.zip(self.client)
             && port.bridge_ips().contains(&to.ip())
-            && let Some(found) = closed_mapping(published, client, to).await?
+            && let Some(found) = closed_mapping(protocol, published, client, to).await?
         {
             let step = Step::new(&ctx.cluster.me().name, "host", false, found.cause);
             return Ok(step.advice(found.remedy));

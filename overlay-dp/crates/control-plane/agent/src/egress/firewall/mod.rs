@@ -48,7 +48,7 @@ use marks::Marks;
 pub use parts::Owner;
 use parts::Update;
 use reconcile::Reconciler;
-pub use rules::{EgressInterface, PortOptions, Rules, number_of};
+pub use rules::{EgressInterface, PortOptions, Rules};
 pub use sandboxes::SandboxTables;
 pub use trace::{Departure, Entry, misrouted_reply};
 
