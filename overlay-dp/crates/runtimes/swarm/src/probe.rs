@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::step::Details;
 use listener::Listener;
 
 /// How long to try. Nodes start their jobs at different times.
@@ -33,10 +32,18 @@ pub struct Probe {
     pub esp_port: u16,
 }
 
+/// What a node has found in a probe.
+pub struct Probed {
+    /// The addresses that haven't replied.
+    pub silent: BTreeSet<SocketAddr>,
+    /// Whether another program has the port for ESP.
+    pub is_esp_port_taken: bool,
+}
+
 impl Probe {
     /// Returns the addresses that don't reply to the node with the address `own`. If it `is_member`, its agent
     /// may hold the ports. Blocks the thread.
-    pub fn run(&self, own: Option<IpAddr>, is_member: bool) -> Result<Details> {
+    pub fn run(&self, own: Option<IpAddr>, is_member: bool) -> Result<Probed> {
         let own = own.context("the node has lost its address")?;
         let any: IpAddr = if own.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -100,10 +107,9 @@ impl Probe {
                 }
             }
         }
-        Ok(Details {
+        Ok(Probed {
             silent,
             is_esp_port_taken,
-            ..Details::default()
         })
     }
 }

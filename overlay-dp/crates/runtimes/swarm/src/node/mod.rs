@@ -132,7 +132,8 @@ async fn take_step(
     match &request.step {
         Step::Check => local.check().await?,
         Step::Probe(probe) => {
-            details = probe.run(local.choose_address()?.address, is_member(instance))?;
+            let found = probe.run(local.choose_address()?.address, is_member(instance))?;
+            (details.silent, details.is_esp_port_taken) = (found.silent, found.is_esp_port_taken);
         }
         Step::Install(entry) => local.install(entry).await?,
         Step::Keep(entry) => local.keep(entry).await?,
