@@ -11,6 +11,10 @@ use std::time::Duration;
 pub const FLOOR: u32 = 1280;
 /// How often a size is tried before it counts as too big.
 const TRIES: u8 = 3;
+/// The same on a path that also loses small probes. At 30 % loss, all fail once in two million times.
+const LOSSY_TRIES: u8 = 12;
+/// How long a path counts as such after a lost small probe.
+const LOSSY_TIME: Duration = Duration::from_secs(120);
 /// How often to check whether larger packets pass by now.
 const RAISE: Duration = Duration::from_secs(60);
 /// How long packets may get lost while the exact MTU is searched for. After that, the largest size
@@ -29,6 +33,7 @@ pub struct Pmtu {
     pending: bool,
     search: Option<Search>,
     raise_at: Duration,
+    lossy_until: Duration,
 }
 
 #[derive(Debug)]
@@ -70,6 +75,7 @@ impl Pmtu {
             pending: true,
             search: None,
             raise_at: Duration::ZERO,
+            lossy_until: Duration::ZERO,
         }
     }
 
@@ -199,6 +205,11 @@ impl Pmtu {
         }
     }
 
+    /// A small packet was lost, so large ones may be lost for the same reason.
+    pub fn small_lost(&mut self, now: Duration) {
+        self.lossy_until = now + LOSSY_TIME;
+    }
+
     /// A packet of this size, sent for the search, wasn't answered in time.
     pub fn lost(&mut self, size: u32, now: Duration) {
         let Some(search) = &mut self.search else {
@@ -207,7 +218,8 @@ impl Pmtu {
         if size != search.size || search.due {
             return;
         }
-        if search.tries < TRIES {
+        let is_lossy = now < self.lossy_until && search.control_answered;
+        if search.tries < if is_lossy { LOSSY_TRIES } else { TRIES } {
             search.due = true;
             search.control_due = true;
             return;

@@ -201,7 +201,9 @@ impl ProbeTarget {
             }
         };
         if self.sent.len() == REMEMBERED {
-            self.sent.remove(0);
+            // A probe that is still under way must get its chance to count as lost.
+            let oldest_lost = self.sent.iter().position(|sent| sent.lost);
+            self.sent.remove(oldest_lost.unwrap_or(0));
         }
         self.sent.push(Sent {
             nonce,
@@ -277,6 +279,11 @@ impl ProbeTarget {
     }
 
     fn lost(&mut self, sent: Sent, now: Duration) {
+        // An outage says nothing about the loss on a path that works.
+        let is_small = sent.size < super::pmtu::FLOOR && sent.kind != ProbeKind::Checksum;
+        if is_small && self.path() == DataPath::Answers {
+            self.mtu.small_lost(now);
+        }
         match sent.kind {
             ProbeKind::Size => self.mtu.lost(sent.size, now),
             ProbeKind::Control | ProbeKind::Quick => {}

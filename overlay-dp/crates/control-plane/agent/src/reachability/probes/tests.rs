@@ -207,19 +207,20 @@ fn a_path_with_a_long_way_lowers_at_last_after_two_seconds() {
 
 #[test]
 fn loss_is_no_black_hole() {
-    let lossy = Path {
-        loss_percent: 5,
-        ..GOOD
-    };
-    let mut world = World::with(lossy, 1500);
-    world.run(ms(30_000));
-    let mut below = 0;
-    for _ in 0..600 {
-        world.run(ms(1_000));
-        below += u32::from(world.report().mtu != Some(1500));
+    for (loss_percent, mtu) in [(5, 1500), (20, 1500), (30, 1500), (30, 1400)] {
+        let lossy = Path {
+            loss_percent,
+            mtu,
+            ..GOOD
+        };
+        let mut world = World::with(lossy, 1500);
+        world.run(ms(30_000));
+        for _ in 0..36_000 {
+            world.run(ms(100));
+            let found = world.report().mtu;
+            assert_eq!(found, Some(mtu), "{loss_percent} % at {:?}", world.now);
+        }
     }
-    // Three losses in a row are rare, but it takes a minute to recover from them.
-    assert!(below < 100, "{below} of 600 s");
 }
 
 #[test]
