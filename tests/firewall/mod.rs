@@ -62,6 +62,29 @@ fn predictions_for_port_mappings_agree_with_the_kernel() -> Result<()> {
     })
 }
 
+#[test]
+fn a_long_list_of_native_bans_is_evaluated() -> Result<()> {
+    let ban = |number: u32| {
+        let clients = std::net::Ipv4Addr::from(0xc600_0000 + 512 * number);
+        let prefix = [32, 24, 27][number as usize % 3];
+        format!("ip saddr {clients}/{prefix} counter drop\n")
+    };
+    let bans = String::from_iter((0..20_000).map(ban));
+    let (host, wire) = (TempNs::new("host")?, TempNs::new("wire")?);
+    let file = tempfile::NamedTempFile::new()?;
+    let table = format!(
+        "table inet bans {{\nchain forward {{\ntype filter hook forward priority 0;\n{bans}}}\n}}\n"
+    );
+    std::fs::write(&file, table)?;
+    host.within(|| {
+        bed::set_up(&wire)?;
+        bed::run("nft", &["-f", &file.path().to_string_lossy()])?;
+        let changes = compare(&bed::switch(Publisher::Agent, false), Ingress::Chain)?;
+        ensure!(changes.is_empty(), "{changes:#?}");
+        Ok(())
+    })
+}
+
 /// For each of `kinds`, some port must change for these clients alone.
 fn check_seeds(
     default_count: u64,

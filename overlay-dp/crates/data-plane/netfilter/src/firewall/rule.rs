@@ -61,7 +61,7 @@ pub struct Rule {
     pub is_assumed: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Statement {
     /// Goes on with the next rule unless the test holds.
     Require(Test),
@@ -92,7 +92,7 @@ pub enum Verdict {
     Translate,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Test {
     /// Whether the operand's first bytes are in an inclusive range.
     Within(Operand, Vec<u8>, Vec<u8>),
@@ -103,7 +103,7 @@ pub enum Test {
     Unknown(Vec<Operand>),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// A set or map of the rule's table, with the key.
     Nftables(String, Operand),
@@ -111,7 +111,7 @@ pub enum Lookup {
     Ipset(String, Vec<Side>),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operand {
     Constant(Vec<u8>),
     Field(Field),

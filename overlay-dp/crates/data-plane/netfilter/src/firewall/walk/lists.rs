@@ -1,4 +1,4 @@
-//! Recognizes lists of addresses that are written as rules of iptables. Like a named set, such a list
+//! Recognizes lists of addresses that are written as one rule for each. Like a named set, such a list
 //! may have any unknown sender. So a jail matters while it is empty, and a long list costs one rule.
 
 use std::io;
@@ -7,7 +7,7 @@ use std::rc::Rc;
 use super::state::Walk;
 use crate::firewall::logic::{ALWAYS, Cond};
 use crate::firewall::read::listing;
-use crate::firewall::rule::{Field, Rule, Side, Statement, Verdict};
+use crate::firewall::rule::{Field, Operand, Rule, Side, Statement, Test, Verdict};
 
 /// Begins the chains of fail2ban.
 const JAIL_PREFIX: &str = "f2b-";
@@ -25,20 +25,19 @@ pub fn rules_of(
     let is_anybody = walk.logic.is_any_address(&source);
     let mut list_of = |first: &Rule| {
         let is_listed = walk.is_listed(&format!("list {table} {:?}", first.name), &source);
-        let options = treatment(first).unwrap_or_default();
-        let statements = listing::translate(chain, 0, options, |_| false).statements;
         let mut rule = first.clone();
-        rule.statements = statements;
+        rule.statements = treatment(first).unwrap_or_default().concat();
         (Rc::new(rule), is_listed)
     };
     let (mut all, mut rest) = (Vec::new(), &rules[..]);
     if is_anybody && chain.starts_with(JAIL_PREFIX) {
-        let ban = listing::translate(chain, 0, "-s BANNED -j DROP", |_| false);
+        let mut ban = listing::translate(chain, 0, "-s 0.0.0.0/32 -j DROP", |_| false);
+        ban.name.text = Some("-s BANNED -j DROP".to_owned());
         all.push(list_of(&ban));
         rest = &rest[rest.iter().take_while(|rule| is_ban(rule)).count()..];
     }
     let is_alike = |one: &Rc<Rule>, other: &Rc<Rule>| {
-        uncommented(one).is_some_and(|options| uncommented(other) == Some(options))
+        treatment(one).is_some_and(|statements| treatment(other) == Some(statements))
     };
     for run in rest.chunk_by(is_alike) {
         if is_anybody && run.len() >= MIN_RULES {
@@ -50,22 +49,31 @@ pub fn rules_of(
     Ok(all)
 }
 
-/// The other options of a rule that begins with a source address, and ends the packet's walk in its chain.
-fn treatment(rule: &Rule) -> Option<&str> {
-    let Some(Statement::Verdict(verdict)) = rule.statements.last() else {
+/// The statements before and after a rule's test of the source address, if it ends the packet's walk in its chain.
+fn treatment(rule: &Rule) -> Option<[&[Statement]; 2]> {
+    let all = &rule.statements[..];
+    let Statement::Verdict(Verdict::Accept | Verdict::Drop | Verdict::Return) = all.last()? else {
         return None;
     };
-    let text = rule.name.text.as_ref()?;
-    let (_source, options) = text.strip_prefix("-s ")?.split_once(' ')?;
-    matches!(verdict, Verdict::Accept | Verdict::Drop | Verdict::Return).then_some(options)
+    let mut tests = all.iter().map_while(|statement| match statement {
+        Statement::Require(test) => Some(test),
+        _ => None,
+    });
+    let at = tests.position(|test| matches!(test, Test::Within(of, ..) if is_source(of)))?;
+    Some([&all[..at], &all[at + 1..]])
 }
 
-/// The parts of a rule's [`treatment`] before and after its comment, which often differs for each address.
-fn uncommented(rule: &Rule) -> Option<(&str, &str)> {
-    let options = treatment(rule)?;
-    let (before, rest) = options.split_once("--comment ").unwrap_or((options, ""));
-    let (_, after) = rest.split_once(&rule.comment).unwrap_or(("", rest));
-    Some((before, after.trim_start_matches('"')))
+fn is_source(operand: &Operand) -> bool {
+    match operand {
+        Operand::And(masked, _) => is_source(masked),
+        // The offsets are those in the headers of IPv6 and IPv4.
+        Operand::Header {
+            is_transport: false,
+            offset: 8 | 12,
+            ..
+        } => true,
+        other => *other == Operand::Field(Field::Address(Side::Source)),
+    }
 }
 
 fn is_ban(rule: &Rule) -> bool {
