@@ -32,14 +32,14 @@
   const overview = (services, tasks, down = '') => respond('overview', {
     ...real,
     at_ms: clock += 1000,
-    hosts: hosts.map((name) => ({ ...real.hosts[0], id: name, name, state: name === down ? 'down' : 'alive' })),
+    hosts: hosts.map((name) => ({ ...real.hosts[0], id: name, name, this: name === 'a', state: down.includes(name) ? 'down' : 'alive' })),
     services: services.map((name) => ({ ...real.services[0], name, vni: 1, swarm: null, publish: [] })),
     containers: tasks.map((task) => task.split('@'))
-      .map(([service, host]) => ({ ...real.containers[0], name: service + '.' + host, service, vni: 1, host, host_name: host, ready: host !== down })),
+      .map(([service, host]) => ({ ...real.containers[0], name: service + '.' + host, service, vni: 1, host, host_name: host, ready: !down.includes(host) })),
   });
   const report = (parts = {}) => {
     clock += 1000;
-    return respond('health', hosts.map((host) => ({ host, at_ms: parts[host]?.error ? 0 : clock, findings: [], connections: {}, held: {}, wanted: {}, ...parts[host] })));
+    return respond('health', hosts.map((host) => ({ host, at_ms: parts[host]?.error ? 0 : clock, findings: [], connections: {}, denied: {}, held: {}, wanted: {}, ...parts[host] })));
   };
   const edge = (from, to) => ({ network: 'n', from: 'service:' + from, to: 'service:' + to, traffic: 'tcp 80', allowed: true, enforced: false });
 
@@ -85,6 +85,21 @@
   await report({ a: { connections: { db: [1, 0] } }, b: { error: 'it is down' } });
   await respond('connections', { edges: [], incomplete: ['b: it is down'], lacks_hosts: true });
   expect('a fresh page does not know what is lost', [shown('web'), boxes()], [['1/?', '?', '?', ''], [['service:db', true]]]);
+
+  // The page's own host is cut off.
+  await overview(['web', 'db'], ['web@a'], 'bc');
+  expect('that comes first', findings()[0].split(',')[0], real.status.host_name + ': it reaches no other host');
+
+  // A policy denies all of a service's clients.
+  open();
+  await overview(['web'], ['web@a']);
+  await report();
+  await report({ a: { connections: { web: [0, 0] }, denied: { web: 4 } } });
+  expect('it neither fails nor seems idle', [shown('web')[1], all('#services small.warn').map((note) => note.textContent), findings()], ['0.0', ['4.0 denied'], []]);
+
+  // The Tab key goes from the clients to the servers.
+  await respond('connections', { edges: [edge('web', 'db')], incomplete: [] });
+  expect('whatever their names are', all('#connections g').map((box) => box.dataset.end), ['service:web', 'service:db']);
 
   // Fifty services have never had a task, and two fail.
   open();

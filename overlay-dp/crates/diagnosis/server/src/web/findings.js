@@ -39,12 +39,21 @@ function serviceFinding({ service, hasTasks, ready, lost, accepted, failed, isFa
   return { level: 'outage', code: '', subject: 'service ' + service.name, problem: problems.join(', and '), remedy, on: [] };
 }
 
+/** To a host that is cut off, all others seem down. With a single other host, either may be at fault. */
+function isolationFindings() {
+  const others = now?.hosts.filter((host) => !host.this) ?? [];
+  if (others.length < 2 || others.some((host) => host.state === 'alive')) return [];
+  const problem = 'it reaches no other host, so the hosts and tasks that this page misses may be running';
+  return [{ level: 'outage', code: '', subject: now.status.host_name, problem, remedy: "check its links and its firewall, and open another host's page", on: [] }];
+}
+
 /** Shows each finding once, with those that harm clients first. `services` are in the order of their harm. */
 function showFindings(services) {
   const reported = reportedFindings();
   const isLoss = (finding) => finding.code === 'packet-loss';
   const joined = [...reported.filter((finding) => !isLoss(finding)), ...joinLosses(reported.filter(isLoss))];
   const all = [
+    ...isolationFindings(),
     ...services.filter(({ isFailing, isDown }) => isFailing || isDown).map(serviceFinding),
     ...grouped(joined, (finding) => [finding.level, finding.code, finding.subject, finding.problem].join(' '))
       .map(([, same]) => ({ ...same[0], on: same.flatMap((finding) => finding.on) })),

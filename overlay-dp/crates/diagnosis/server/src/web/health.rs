@@ -31,6 +31,9 @@ pub struct HostHealth {
     findings: Vec<Finding>,
     /// The connections that it has balanced, by service: the accepted and the failed ones.
     connections: BTreeMap<String, [u64; 2]>,
+    /// Those that a policy has dropped, for the same services.
+    #[serde(default)]
+    denied: BTreeMap<String, u64>,
     /// The services that it holds, each with the number of connections that wait.
     #[serde(default)]
     held: BTreeMap<String, u64>,
@@ -74,17 +77,18 @@ pub async fn of_this_host(ctx: &Ctx, requester: HostId) -> Result<HostHealth> {
     let services = services::known(ctx);
     let names = Vec::from_iter(services.iter().map(|service| service.name.as_str()));
     let outcomes = ctx.outcomes(&names).await?;
-    let held = names.iter().zip(&outcomes);
-    let held = held
-        .filter_map(|(name, all)| Some(((*name).to_owned(), all.waiting?)))
-        .collect();
-    let counts = outcomes.iter().map(|all| {
-        [
+    let mut own = HostHealth::default();
+    for (name, all) in names.into_iter().map(str::to_owned).zip(outcomes) {
+        let counts = [
             all.accepted + all.redispatched,
             all.refused + all.unanswered,
-        ]
-    });
-    let connections = names.into_iter().map(str::to_owned).zip(counts);
+        ];
+        if counts != [0; 2] || all.denied > 0 {
+            own.connections.insert(name.clone(), counts);
+            own.denied.insert(name.clone(), all.denied);
+        }
+        own.held.extend(all.waiting.map(|waiting| (name, waiting)));
+    }
     Ok(HostHealth {
         at_ms: std::time::UNIX_EPOCH
             .elapsed()
@@ -92,14 +96,10 @@ pub async fn of_this_host(ctx: &Ctx, requester: HostId) -> Result<HostHealth> {
             .as_millis()
             .try_into()?,
         findings: findings?,
-        held,
-        connections: connections
-            .filter(|(_, counts)| *counts != [0; 2])
-            .collect(),
         wanted: tasks
             .into_iter()
             .map(|(name, tasks)| (name, tasks.desired_tasks))
             .collect(),
-        ..HostHealth::default()
+        ..own
     })
 }

@@ -181,6 +181,8 @@ function drawPart(boxes) {
   const svg = draw('svg', { viewBox: `0 0 ${width} ${height}`, role: 'group', 'aria-label': 'connections' });
   // A deep picture shrinks to the page as long as it stays legible, and then scrolls.
   Object.assign(svg.style, { width: width + 'px', minWidth: 0.7 * width + 'px' });
+  // The Tab key follows this order.
+  boxes.sort((a, b) => a.x - b.x || a.y - b.y);
   svg.append(...lines.flatMap(drawLine), ...boxes.map(drawBox));
   const figure = make('figure', null, 'wide');
   figure.append(svg);

@@ -5,7 +5,7 @@
 const FAILING_SHARE = 0.01;
 
 let health = null;           // each host's findings and counters
-let connectionRates = null;  // by service: the accepted and the failed connections per second
+let connectionRates = null;  // by service: the accepted, the failed and the denied connections per second
 let uncounted = [];          // the hosts whose connections those rates lack
 let failingServices = new Set();  // as the picture names them
 const lastTasks = new Map();      // by host id: its tasks when it was last alive
@@ -32,6 +32,12 @@ function matchesFilter(...words) {
   return words.join(' ').toLowerCase().includes(byId('service-filter').value.trim().toLowerCase());
 }
 
+/** A host's accepted, failed and denied connections, by service. */
+function countsOf(host) {
+  const denied = new Map(Object.entries(host.denied));
+  return new Map(Object.entries(host.connections).map(([name, counts]) => [name, [...counts, denied.get(name) ?? 0]]));
+}
+
 function onHealth(next) {
   const before = new Map((health ?? []).map((host) => [host.host, host]));
   // The agent repeats its response for a few seconds.
@@ -43,8 +49,8 @@ function onHealth(next) {
       uncounted.push(host.host);
       continue;
     }
-    const counts = new Map(Object.entries(old.connections));
-    for (const [name, own] of Object.entries(host.connections)) {
+    const counts = countsOf(old);
+    for (const [name, own] of countsOf(host)) {
       const rates = own.map((count, kind) => 1000 * Math.max(0, count - (counts.get(name)?.[kind] ?? 0)) / (host.at_ms - old.at_ms));
       connectionRates.set(name, rates.map((rate, kind) => rate + (connectionRates.get(name)?.[kind] ?? 0)));
     }
@@ -75,7 +81,7 @@ function assess(service, tasks, { lost, silent, areTasksKnown }) {
   const told = hosts.find((host) => Object.hasOwn(host.wanted, service.name))?.wanted[service.name];
   const wanted = told ?? tasks.length + lost.length;
   const isKnown = told !== undefined || (!service.swarm && areTasksKnown);
-  const [accepted, failed] = connectionRates?.get(service.name) ?? [0, 0];
+  const [accepted, failed, denied] = connectionRates?.get(service.name) ?? [0, 0, 0];
   // Tasks go on serving while only their agent is silent, although nobody vouches for them.
   const replicas = told === 0 ? '' : !ready.length && !silent.length ? 'bad' : ready.length < wanted ? 'warn' : isKnown && hasAllRates() ? 'good' : '';
   const isFailing = failed > FAILING_SHARE * (accepted + failed);
@@ -85,7 +91,7 @@ function assess(service, tasks, { lost, silent, areTasksKnown }) {
   const isUsed = wanted > 0 || waiting !== null || usedServices.has(service.name.toLowerCase()) ||
     hosts.some((host) => Object.hasOwn(host.connections, service.name));
   const isDown = replicas === 'bad' && isUsed;
-  return { service, hasTasks: tasks.length > 0, ready, lost, silent, replicas, waiting, accepted, failed, isFailing, isDown, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
+  return { service, hasTasks: tasks.length > 0, ready, lost, silent, replicas, waiting, accepted, failed, denied, isFailing, isDown, state: isFailing ? 'bad' : replicas, wanted: isKnown ? wanted : '?' };
 }
 
 function rank({ state, isFailing, isDown }) {
@@ -130,13 +136,16 @@ function showServices(all) {
     const digits = rate.toFixed(rate < 10 ? 1 : 0);
     return hasAllRates() ? digits : rate ? '≥ ' + digits : '?';
   };
-  const serviceRow = ({ service, ready, lost, silent, wanted, replicas, waiting, accepted, failed, isFailing, state }) => {
+  const serviceRow = ({ service, ready, lost, silent, wanted, replicas, waiting, accepted, failed, denied, isFailing, state }) => {
     const tasks = ready.length + '/' + wanted + (lost.length ? ', ' + lost.length + ' lost' : '') +
       (silent.length ? ', ' + silent.length + ' unknown' : '') + (waiting === null ? '' : `, held (${waiting} waiting)`);
     const hosts = [...new Set(ready.map((task) => task.host_name))].sort(byName);
+    const failures = number(perSecond(failed), isFailing ? 'bad' : '');
+    // A policy's drops are no failures, but without them a service whose clients are all denied would seem idle.
+    if (denied) failures.append(make('small', perSecond(denied) + ' denied', accepted ? '' : 'warn'));
     return row([
       make('td', service.name, state === 'bad' ? 'bad' : ''), make('td', tasks, replicas),
-      number(perSecond(accepted)), number(perSecond(failed), isFailing ? 'bad' : ''),
+      number(perSecond(accepted)), failures,
       hosts.length > 3 ? hosts.length + ' hosts' : hosts.join(' '), service.publish.map(port).join(' '), service.vips.join(' '),
       networks(service).join(' '), service.swarm ? 'Swarm, ingress ' + service.swarm.ingress : 'overlay-dp']);
   };
