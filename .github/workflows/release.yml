@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 240
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The labs' daemons can't keep their layers on the container's overlayfs.
       options: >-
         --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro

@@ -77,7 +77,7 @@ pub fn shares(table: &mut Table, part: &'static str, of: &str, lines: &[String])
     let mut steps: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
     for line in lines {
         let words: Vec<&str> = line.split_whitespace().collect();
-        for pair in words.chunks_exact(2) {
+        for pair in words.as_chunks::<2>().0 {
             let Ok(ms) = pair[1].parse::<f64>() else {
                 continue;
             };

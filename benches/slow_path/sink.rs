@@ -1,5 +1,6 @@
 //! Counts the frames that come out of the slow path.
 
+use std::ffi::CString;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
@@ -25,7 +26,7 @@ impl Sink {
         let program = bpf.ebpf_mut()?.program_mut(names::AGENT_TC);
         let program: &mut SchedClassifier = program.context("no such program")?.try_into()?;
         program.load()?;
-        container.within(|| Ok(program.attach(ifname, TcAttachType::Ingress)?))?;
+        container.within(|| Ok(program.attach(&CString::new(ifname)?, TcAttachType::Ingress)?))?;
         Ok(Sink { bpf })
     }
 

@@ -88,12 +88,12 @@ impl Handshakes for Maps {
 
     #[inline(always)]
     fn take_turn(&self, key: u64, first: u32) -> u32 {
-        if OVL_TURNS.get_ptr(key).is_none() {
-            let _ = OVL_TURNS.insert(key, u64::from(first >> 1), BPF_NOEXIST.into());
+        if OVL_TURNS.get_ptr(&key).is_none() {
+            let _ = OVL_TURNS.insert(&key, &u64::from(first >> 1), BPF_NOEXIST.into());
         }
         // SAFETY: an aligned number in a map.
         let take = |turn| unsafe { fetch_add(turn, 1) } as u32;
-        OVL_TURNS.get_ptr_mut(key).map_or(first, take)
+        OVL_TURNS.get_ptr_mut(&key).map_or(first, take)
     }
 
     #[inline(always)]
@@ -106,7 +106,7 @@ impl Handshakes for Maps {
         match (OVL_REFUSALS.get_ptr_mut(key), is_refusing) {
             // SAFETY: an aligned number in a map, whose memory outlives the program's run.
             (Some(time), true) => unsafe { time.write_volatile(self.now()) },
-            (None, true) => drop(OVL_REFUSALS.insert(key, self.now(), 0)),
+            (None, true) => drop(OVL_REFUSALS.insert(key, &self.now(), 0)),
             (Some(_), false) => drop(OVL_REFUSALS.remove(key)),
             (None, false) => {}
         }
@@ -116,15 +116,15 @@ impl Handshakes for Maps {
     fn outage(&self, key: u64) -> Option<u32> {
         // SAFETY: an aligned number in a map, whose memory outlives the program's run.
         let read = |since: *const u32| unsafe { since.read_volatile() };
-        OVL_OUTAGES.get_ptr(key).map(read)
+        OVL_OUTAGES.get_ptr(&key).map(read)
     }
 
     #[inline(always)]
     fn set_outage(&self, key: u64, since_ms: Option<u32>) {
         match (self.outage(key) == since_ms, since_ms) {
             (true, _) => {}
-            (false, Some(since_ms)) => drop(OVL_OUTAGES.insert(key, since_ms, 0)),
-            (false, None) => drop(OVL_OUTAGES.remove(key)),
+            (false, Some(since_ms)) => drop(OVL_OUTAGES.insert(&key, &since_ms, 0)),
+            (false, None) => drop(OVL_OUTAGES.remove(&key)),
         }
     }
 
@@ -185,10 +185,10 @@ impl Handshakes for Maps {
 #[inline(never)]
 extern "C" fn ovl_hs_count(service: u32, event: usize) -> bool {
     static NONE: [i64; Event::COUNT] = [0; Event::COUNT];
-    let mut counters = OVL_OUTCOMES.get_ptr_mut(service);
+    let mut counters = OVL_OUTCOMES.get_ptr_mut(&service);
     if counters.is_none() {
-        let _ = OVL_OUTCOMES.insert(service, &NONE, BPF_NOEXIST.into());
-        counters = OVL_OUTCOMES.get_ptr_mut(service);
+        let _ = OVL_OUTCOMES.insert(&service, &NONE, BPF_NOEXIST.into());
+        counters = OVL_OUTCOMES.get_ptr_mut(&service);
     }
     let Some(counters) = counters.filter(|_| event < Event::COUNT) else {
         return false;

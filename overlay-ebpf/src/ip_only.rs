@@ -5,7 +5,8 @@
 #![no_std]
 #![no_main]
 
-use aya_ebpf::bindings::{TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::EbpfContext as _;
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use overlay_common::wire::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, IPV6_LEN, PROTO_TCP};
@@ -17,8 +18,9 @@ const PROTO_IGMP: u8 = 2;
 /// Filters a frame by the socket that has sent it. The frame keeps that socket until the IP layer receives it.
 #[classifier]
 pub fn ovl_ip_only(ctx: TcContext) -> i32 {
+    let skb: *const __sk_buff = ctx.as_ptr().cast();
     // SAFETY: `skb` is the program's own context, and a socket lives as long as its frame.
-    let passes = match unsafe { (*ctx.skb.skb).__bindgen_anon_2.sk.as_ref() } {
+    let passes = match unsafe { (*skb).__bindgen_anon_2.sk.as_ref() } {
         Some(socket) => matches!(socket.family, AF_INET | AF_INET6),
         None => is_kernels_own(&ctx) == Some(true),
     };

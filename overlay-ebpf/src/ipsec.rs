@@ -47,7 +47,7 @@ pub fn device() -> u32 {
 #[inline(always)]
 fn is_covered(vtep: [u32; 4]) -> bool {
     let ifindex = PathKey::IPSEC;
-    OVL_PATHS.get_ptr(PathKey { ifindex, vtep }).is_some()
+    OVL_PATHS.get_ptr(&PathKey { ifindex, vtep }).is_some()
 }
 
 /// Whether a frame with outer headers is for the data port. Our own ESP needs no second encryption.

@@ -37,6 +37,7 @@ mod time_wait;
 mod underlay;
 mod verifier;
 
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::macros::{classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use overlay_common::capture::Place;
@@ -163,7 +164,7 @@ pub fn ovl_uplink_xdp(ctx: XdpContext) -> u32 {
 /// tcx ingress on a port: frames from a container.
 #[classifier]
 pub fn ovl_port_tc(ctx: TcContext) -> i32 {
-    let packet = Skb::new(ctx.skb.skb);
+    let packet = Skb::new(ctx.as_ptr().cast());
     match checksum::complete(&packet) {
         Some(action) => action,
         None => port(packet),
@@ -173,7 +174,7 @@ pub fn ovl_port_tc(ctx: TcContext) -> i32 {
 /// tcx ingress on the uplink, and on the device for [`ipsec`]: frames from the underlay.
 #[classifier]
 pub fn ovl_uplink_tc(ctx: TcContext) -> i32 {
-    let packet = Skb::new(ctx.skb.skb);
+    let packet = Skb::new(ctx.as_ptr().cast());
     match ipsec::receive(&packet) {
         Some(action) => action,
         None if underlay::has_ethernet(&packet) => uplink(packet),
@@ -184,7 +185,7 @@ pub fn ovl_uplink_tc(ctx: TcContext) -> i32 {
 /// tcx ingress on the near ends of the punt link and the crypt link: frames from the agent.
 #[classifier]
 pub fn ovl_agent_tc(ctx: TcContext) -> i32 {
-    agent(Skb::new(ctx.skb.skb))
+    agent(Skb::new(ctx.as_ptr().cast()))
 }
 
 /// tcx egress on the far end of the crypt link: moves frames from the crypt workers to the near
@@ -194,7 +195,7 @@ pub fn ovl_agent_tc(ctx: TcContext) -> i32 {
 /// decrypted super-packet in its outer headers, and drop it.
 #[classifier]
 pub fn ovl_crypt_tc(ctx: TcContext) -> i32 {
-    let packet = Skb::new(ctx.skb.skb);
+    let packet = Skb::new(ctx.as_ptr().cast());
     let config = Maps.config().ok_or(DropReason::NoAgent);
     let entered = config.and_then(|config| packet.enter(config.crypt_ifindex));
     discard::on_error(&packet, entered)
@@ -203,7 +204,7 @@ pub fn ovl_crypt_tc(ctx: TcContext) -> i32 {
 /// tcx ingress on the vxlan device that clears GSO types: see [`unwrap`].
 #[classifier]
 pub fn ovl_unwrap_tc(ctx: TcContext) -> i32 {
-    let mut packet = Skb::new(ctx.skb.skb);
+    let mut packet = Skb::new(ctx.as_ptr().cast());
     let action = unwrap::resume(&mut packet);
     discard::on_error(&packet, action)
 }

@@ -142,7 +142,7 @@ pub fn own_scratch<'s>() -> Option<&'s mut Scratch> {
 #[inline(always)]
 pub fn port_flags(ifindex: u32) -> Option<u32> {
     // SAFETY: as for the lookups in `Maps`.
-    unsafe { OVL_PORTS.get(ifindex) }.map(|port| aligned(port).flags)
+    unsafe { OVL_PORTS.get(&ifindex) }.map(|port| aligned(port).flags)
 }
 
 /// The maps, as the verdict functions see them.
@@ -169,20 +169,20 @@ impl Tables for Maps {
     fn port(&self, ifindex: u32) -> Option<&PortEntry> {
         // SAFETY: as above.
         cache::find(&OVL_CPU_PORTS, &ifindex, || unsafe {
-            OVL_PORTS.get(ifindex)
+            OVL_PORTS.get(&ifindex)
         })
     }
 
     #[inline(always)]
     fn network(&self, vni: u32) -> Option<&NetworkEntry> {
         // SAFETY: as above.
-        unsafe { OVL_NETWORKS.get(vni) }
+        unsafe { OVL_NETWORKS.get(&vni) }
     }
 
     #[inline(always)]
     fn cached_network(&self, vni: u32) -> Option<&NetworkEntry> {
         // SAFETY: as above.
-        cache::find(&OVL_CPU_NETS, &vni, || unsafe { OVL_NETWORKS.get(vni) })
+        cache::find(&OVL_CPU_NETS, &vni, || unsafe { OVL_NETWORKS.get(&vni) })
     }
 
     #[inline(always)]
@@ -224,7 +224,7 @@ impl Tables for Maps {
     #[inline(always)]
     fn has_spi(&self, spi: u32) -> bool {
         // SAFETY: nothing is read through it.
-        unsafe { OVL_SPIS.get(spi) }.is_some()
+        unsafe { OVL_SPIS.get(&spi) }.is_some()
     }
 
     #[inline(always)]
@@ -266,7 +266,7 @@ impl Tables for Maps {
 extern "C" fn ovl_may_use(port: u32, a: u32, b: u32, c: u32, d: u32) -> bool {
     let key = FloatingKey::of(port, [a, b, c, d]);
     // SAFETY: nothing is read through it.
-    unsafe { OVL_FLOATING.get(key) }.is_some()
+    unsafe { OVL_FLOATING.get(&key) }.is_some()
 }
 
 /// Whether a port may send from the address with these words as a router. This is a global
@@ -296,10 +296,10 @@ extern "C" fn ovl_charge(port: u32, rate: u64, burst_ns: u64, len: u32) -> bool 
     if rate == 0 {
         return true;
     }
-    let Some(paid) = OVL_BUCKETS.get_ptr_mut(port) else {
+    let Some(paid) = OVL_BUCKETS.get_ptr_mut(&port) else {
         // This is the port's first packet. If two CPUs create the bucket at once, one burst is
         // free.
-        let _ = OVL_BUCKETS.insert(port, 0, 0);
+        let _ = OVL_BUCKETS.insert(&port, &0, 0);
         return true;
     };
     // SAFETY: the helper takes no arguments.

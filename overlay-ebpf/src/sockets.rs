@@ -44,7 +44,7 @@ impl<P: Packet> Sockets for Kernel<'_, P> {
 /// Whether the sockets behind a port can be looked up.
 #[inline(always)]
 pub fn has_namespace(port: u32) -> bool {
-    OVL_NAMESPACES.get_ptr(port).is_some()
+    OVL_NAMESPACES.get_ptr(&port).is_some()
 }
 
 global_function!(

@@ -171,7 +171,7 @@ fn has_path<P: Packet>(packet: &P, ifindex: u32, at: At) -> bool {
         ifindex,
         vtep: [0; 4],
     };
-    read_address(packet, at, &mut key.vtep) != 0 && OVL_PATHS.get_ptr(key).is_some()
+    read_address(packet, at, &mut key.vtep) != 0 && OVL_PATHS.get_ptr(&key).is_some()
 }
 
 /// Reads an outer address, IPv4-mapped if it is IPv4. Returns its family, or 0.
@@ -219,7 +219,7 @@ fn look_up<P: Packet>(packet: &P, ctx: *mut c_void, route: &mut Route) -> Found 
     };
     // This keeps tunnels inside a VPN, also when its routes are gone.
     key.ifindex = route.ifindex;
-    match OVL_PATHS.get_ptr(key) {
+    match OVL_PATHS.get_ptr(&key) {
         Some(_) => found,
         None => Found::Nothing,
     }

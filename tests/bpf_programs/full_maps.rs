@@ -115,7 +115,7 @@ fn counters_and_conntrack_outlive_their_agent() {
         (names::DROPS, DropReason::ConntrackFull as u32),
         (names::CT_TCP, 200),
     ];
-    let cpus = aya::util::nr_cpus().unwrap();
+    let cpus = aya::util::nr_cpus().unwrap().get() as usize;
     let count = |earlier: &mut aya::Ebpf| {
         let drops = earlier.map_mut(names::DROPS).unwrap();
         let ones = PerCpuValues::try_from(vec![1_u64; cpus]).unwrap();

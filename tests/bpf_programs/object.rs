@@ -223,7 +223,7 @@ impl Object {
 
     pub fn set_config(&mut self, config: Config) {
         let map = self.bpf.map_mut(names::CONFIG).unwrap();
-        Array::try_from(map).unwrap().set(0, config, 0).unwrap();
+        Array::try_from(map).unwrap().set(0, &config, 0).unwrap();
     }
 
     pub fn insert<K: Pod, V: Pod>(
@@ -248,7 +248,7 @@ impl Object {
         let map = self.bpf.map_mut(names::GENERATION).unwrap();
         let mut map: Array<_, u64> = map.try_into().unwrap();
         let count = map.get(&0, 0).unwrap();
-        map.set(0, count + 1, 0).unwrap();
+        map.set(0, &(count + 1), 0).unwrap();
     }
 
     /// The number of established connections.
@@ -286,7 +286,7 @@ impl Object {
         let entries: Vec<_> = map.iter().map(Result::unwrap).collect();
         for (key, mut entry) in entries {
             change(&mut entry);
-            map.insert(key, entry, 0).unwrap();
+            map.insert(&key, &entry, 0).unwrap();
         }
         // As if the cache of flows had aged, too.
         self.count_up();
@@ -356,7 +356,7 @@ impl Object {
             let map = self.bpf.map_mut(names::CRYPT_FLOWS).unwrap();
             let mut flows: Array<_, fair_queue::Entry> = map.try_into().unwrap();
             let idle = fair_queue::Entry::default();
-            flows.set(ticket.flow.into(), idle, 0).unwrap();
+            flows.set(ticket.flow.into(), &idle, 0).unwrap();
         }
     }
 

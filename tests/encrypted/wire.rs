@@ -65,7 +65,7 @@ impl Seen {
         while let Some(packet) = reader.next_packet() {
             // The last packet may be truncated.
             let Ok(packet) = packet else { break };
-            let sliced = SlicedPacket::from_ethernet(&packet.data)?;
+            let sliced = SlicedPacket::from_ethernet(packet.data())?;
             let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Udp(udp))) =
                 (&sliced.net, &sliced.transport)
             else {

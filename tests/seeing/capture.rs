@@ -14,7 +14,10 @@ use overlay_lab::{Background, Host, Lab, LabSpec, Overlay, ping, test, wait_unti
 use pcap_file::pcapng::Block;
 use pcap_file::pcapng::PcapNgReader;
 use pcap_file::pcapng::blocks::enhanced_packet::EnhancedPacketOption;
-use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionOption;
+use pcap_file::pcapng::blocks::interface_description::{
+    InterfaceDescriptionOption, InterfaceTsResolution,
+};
+use pcap_file::pcapng::blocks::opt_common::CommonOption;
 use rustix::process::Signal;
 
 use crate::BIN;
@@ -89,15 +92,18 @@ fn read(path: &Path) -> Result<Vec<Packet>> {
     let mut reader = PcapNgReader::new(&bytes[..])?;
     let (mut interfaces, mut packets) = (Vec::new(), Vec::new());
     while let Some(block) = reader.next_block() {
-        match block? {
+        match block?.0 {
             Block::InterfaceDescription(interface) => {
                 let name = interface.options.iter().find_map(|option| match option {
                     InterfaceDescriptionOption::IfName(name) => Some(name.to_string()),
                     _ => None,
                 });
-                let nanoseconds = interface
-                    .options
-                    .contains(&InterfaceDescriptionOption::IfTsResol(9));
+                let nanoseconds =
+                    interface
+                        .options
+                        .contains(&InterfaceDescriptionOption::IfTsResol(
+                            InterfaceTsResolution::NANO,
+                        ));
                 ensure!(nanoseconds, "{:?}", interface.options);
                 interfaces.push(name.context("an interface without a name")?);
             }
@@ -106,7 +112,9 @@ fn read(path: &Path) -> Result<Vec<Packet>> {
                 for option in &packet.options {
                     match option {
                         EnhancedPacketOption::Flags(flags) => inbound = flags & 3 == 1,
-                        EnhancedPacketOption::Comment(text) => comment = text.to_string(),
+                        EnhancedPacketOption::Common(CommonOption::Comment(text)) => {
+                            comment = text.to_string()
+                        }
                         _ => {}
                     }
                 }

@@ -112,7 +112,7 @@ impl Terminal {
         let child = pty.slave.spawn_command(command)?;
         drop(pty.slave);
         let (mut output, keys) = (pty.master.try_clone_reader()?, pty.master.take_writer()?);
-        let screen = Arc::new(Mutex::new(vt100::Parser::new(24, 80, 0)));
+        let screen = Arc::new(Mutex::new(vt100::Parser::default()));
         let seen = Arc::clone(&screen);
         let master = pty.master;
         std::thread::spawn(move || {

@@ -16,6 +16,8 @@ use crate::sources::hash;
 
 mod toolchain;
 
+use toolchain::Toolchain;
+
 const TARGET: &str = "bpfel-unknown-none";
 const DIR: &str = "overlay-ebpf";
 /// The names of the binaries. The object files' names end with `.o`.
@@ -59,28 +61,27 @@ pub fn build_verbosely(is_forced: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs clippy for the BPF target. Installs the toolchain if it is missing.
+/// Runs clippy for the BPF target. Installs the source of `core` if it is missing.
 ///
 /// # Errors
-/// Returns an error if clippy warns, or can't be installed.
+/// Returns an error if clippy warns, or if that can't be installed.
 pub fn lint() -> Result<()> {
-    let toolchain = toolchain::toolchain()?;
-    toolchain.ensure_clippy()?;
+    let mut cargo = Toolchain::find()?.unstable_cargo()?;
     timed("clippy for BPF", || {
-        run(for_bpf(&mut toolchain.unstable_clippy()).args(["--", "-Dwarnings"]))
+        run(for_bpf(cargo.arg("clippy")).args(["--", "-Dwarnings"]))
     })
 }
 
-/// Like [`lint`], but only prints a notice if this machine has no compiler for BPF.
+/// Like [`lint`], but only prints a notice if this machine lacks the source of `core`.
 ///
 /// # Errors
 /// Same as [`lint`].
 pub fn lint_if_installed() -> Result<()> {
-    if toolchain::installed().is_some() {
+    if Toolchain::find()?.can_build_core() {
         return lint();
     }
     step(format!(
-        "SKIPPED clippy on {DIR}/src: no compiler for BPF; 'cargo xtask tiers ebpf' installs one"
+        "SKIPPED clippy on {DIR}/src: no rust-src; 'cargo xtask tiers ebpf' installs it"
     ));
     Ok(())
 }
@@ -123,20 +124,18 @@ pub fn reproduce() -> Result<()> {
 
 /// Returns each object's name and contents.
 fn compile(sources: &[u8; 32]) -> Result<Vec<(&'static str, Vec<u8>)>> {
-    let toolchain = toolchain::toolchain()?;
-    let linker = toolchain::linker(&toolchain)?;
-    step(format!("building {DIR} with {}", toolchain.name));
+    let toolchain = Toolchain::find()?;
+    let linker = toolchain.linker()?;
+    let versions = toolchain.versions();
+    step(format!("building {DIR} with {versions}"));
     let started = Instant::now();
-    let cargo = |task: &str| {
-        let mut cargo = toolchain.unstable_cargo();
-        cargo.current_dir(root().join(DIR)).arg(task);
-        cargo
-    };
-    run(cargo("fetch").args(["--target", TARGET]))?;
-    let versions = toolchain.versions()?;
-    run(for_bpf(&mut cargo("build"))
+    run(toolchain
+        .unstable_cargo()?
+        .current_dir(root().join(DIR))
+        .args(["fetch", "--target", TARGET]))?;
+    run(for_bpf(toolchain.unstable_cargo()?.arg("build"))
         .env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", linker)
-        .env("CARGO_ENCODED_RUSTFLAGS", flags()?.join("\x1f")))?;
+        .env("CARGO_ENCODED_RUSTFLAGS", flags(&toolchain)?.join("\x1f")))?;
     step(format!("done in {:.1} s", started.elapsed().as_secs_f32()));
     let read = |name| {
         let linked = fs::read(build_dir().join(TARGET).join("release").join(name))?;
@@ -187,13 +186,14 @@ fn path(name: &str) -> PathBuf {
 
 /// The kernel needs the types of maps and functions (BTF), which are derived from debug
 /// information. The paths of this machine are removed from it.
-fn flags() -> Result<Vec<String>> {
+fn flags(toolchain: &Toolchain) -> Result<Vec<String>> {
     let flags = ["-Cdebuginfo=2", "-Ctarget-cpu=v3", "-Clink-arg=--btf"];
     let mut flags: Vec<String> = flags.map(str::to_owned).into();
     let mut hide = |path: &Path, name: &str| {
         flags.push(format!("--remap-path-prefix={}={name}", path.display()));
     };
     hide(root(), ".");
+    hide(&toolchain.sysroot, "rust");
     // There is one directory for each registry.
     for registry in fs::read_dir(cargo_home()?.join("registry/src"))? {
         hide(&registry?.path(), "crates");

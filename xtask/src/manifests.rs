@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
 use crate::process::{root, run, step};
@@ -72,10 +73,8 @@ pub fn write() -> Result<()> {
 /// Appends the line with the hash.
 fn sealed(text: &str) -> Result<String> {
     let hash = Sha256::new().chain_update(sources::hash(&dist("helm"))?);
-    Ok(format!(
-        "{text}{SEAL}{:.16x}\n",
-        hash.chain_update(text).finalize()
-    ))
+    let hash = HEXLOWER.encode(&hash.chain_update(text).finalize()[..8]);
+    Ok(format!("{text}{SEAL}{hash}\n"))
 }
 
 fn dist(path: &str) -> PathBuf {

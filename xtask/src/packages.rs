@@ -27,27 +27,6 @@ pub const fn package(name: &'static str, proof: &'static str, why: &'static str)
     Package { name, why, proof }
 }
 
-/// A Rust that can compile `core` for BPF. It doesn't replace the user's own.
-pub const EBPF_RUST: [Package; 3] = [
-    package("rustc-web", "/usr/bin/rustc", "compiles the eBPF programs"),
-    package(
-        "rust-web-src",
-        "/usr/lib/rustlib/src/rust/library/core/Cargo.toml",
-        "source of Rust's core library, compiled for BPF",
-    ),
-    package("cargo-web", "/usr/bin/cargo", "builds the eBPF programs"),
-];
-
-/// The libraries that bpf-linker is compiled with.
-pub const EBPF_LINKER: [Package; 2] = [
-    package(
-        "llvm-22-dev",
-        "/usr/lib/llvm-22/lib/libLLVM.so",
-        "bpf-linker is compiled against it",
-    ),
-    package("gcc", "cc", "links bpf-linker"),
-];
-
 /// Programs that the lab and the demo's checks run.
 pub const LAB: [Package; 10] = [
     package("util-linux", "nsenter", "enters namespaces"),

@@ -119,7 +119,7 @@ pub fn without_test_settings(command: &mut Command) -> &mut Command {
     command
 }
 
-/// A cargo of another toolchain. It doesn't get the variables that the outer cargo, its rustup
+/// A cargo for another workspace. It doesn't get the variables that the outer cargo, its rustup
 /// proxy or the user have set for the workspace's own build, except for access to registries.
 pub fn foreign_cargo(cargo: &Path, rustc: &Path) -> Command {
     let mut command = Command::new(cargo);
@@ -148,7 +148,7 @@ fn steers_build(name: &OsStr) -> bool {
         "CARGO_REGISTRY_",
         "CARGO_SOURCE_",
         "CARGO_TERM_",
-        "RUSTUP_HOME",
+        "RUSTUP_",
         "RUST_BACKTRACE",
     ];
     let name = name.to_string_lossy();

@@ -257,7 +257,7 @@ fn count(key: &Key, change: i64) {
     }
     let mut held = counter(key.port, key.kind.quota());
     if change > 0 && held.is_none() {
-        let _ = OVL_CT_QUOTAS.insert(key.port, &NONE, BPF_NOEXIST.into());
+        let _ = OVL_CT_QUOTAS.insert(&key.port, &NONE, BPF_NOEXIST.into());
         held = counter(key.port, key.kind.quota());
     }
     if let Some(held) = held {
@@ -269,7 +269,7 @@ fn count(key: &Key, change: i64) {
 /// The number of connections in a port's quota, if it ever had any.
 #[inline(always)]
 fn counter(port: u32, quota: usize) -> Option<*mut i64> {
-    let counters = OVL_CT_QUOTAS.get_ptr_mut(port)?.cast::<i64>();
+    let counters = OVL_CT_QUOTAS.get_ptr_mut(&port)?.cast::<i64>();
     // With the index in a register of its own, the verifier sees that it is within bounds.
     let quota = core::hint::black_box(quota);
     (quota < Kind::QUOTAS).then(|| counters.wrapping_add(quota))

@@ -2,6 +2,8 @@
 //! these places only costs a check of one word. They see every frame, while the kernel's own taps
 //! (AF_PACKET) miss those that XDP takes, and those that `redirect_peer` delivers.
 
+use core::ptr::NonNull;
+
 use aya_ebpf::helpers::{
     bpf_ktime_get_ns, bpf_skb_load_bytes, bpf_xdp_get_buff_len, bpf_xdp_load_bytes,
 };
@@ -62,7 +64,9 @@ impl Mirror for Skb {
 
     #[inline(always)]
     fn mirror(&self, header: &Header) {
-        OVL_CAPTURED.output(&TcContext::new(self.ctx), header, header.copied);
+        // SAFETY: the kernel never passes a null context.
+        let ctx = TcContext::new(unsafe { NonNull::new_unchecked(self.ctx) });
+        OVL_CAPTURED.output(&ctx, header, header.copied);
     }
 
     #[inline(always)]

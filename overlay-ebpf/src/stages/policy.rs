@@ -100,7 +100,7 @@ global_function!(
 #[inline(always)]
 pub fn filter(port: u32) -> Option<&'static Filter> {
     // SAFETY: as for the tables in `maps`: not preallocated, and only written by the agent.
-    unsafe { OVL_FILTERS.get(port) }.map(aligned)
+    unsafe { OVL_FILTERS.get(&port) }.map(aligned)
 }
 
 impl Rules for Maps {
@@ -133,7 +133,7 @@ fn audit(Scratch { packet, policy, .. }: &mut Scratch, is_egress: bool) -> bool 
         key.set(policy.port, direction, &policy.query, packet.is_syn());
         if OVL_AUDITED.get_ptr(&*key).is_none() {
             // The agent sees it if the map is full.
-            let _ = OVL_AUDITED.insert(&*key, 0, 0);
+            let _ = OVL_AUDITED.insert(key, &0, 0);
         }
     }
     let would_drop = audit::would_drop(actions);

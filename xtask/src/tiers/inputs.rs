@@ -101,7 +101,7 @@ impl Inputs {
                 add(path, examples(&String::from_utf8_lossy(content)).as_bytes());
             }
         }
-        format!("{:x}", hash.finalize())
+        data_encoding::HEXLOWER.encode(&hash.finalize())
     }
 }
 

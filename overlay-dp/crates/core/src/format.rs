@@ -31,6 +31,7 @@
 //! be [`Format::OLDEST_SPOKEN`] or later.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned, ser};
@@ -99,8 +100,22 @@ pub enum EncodeError {
     #[error("it has a feature of overlay-dp {release}", release = .0.release())]
     Newer(Format),
     /// postcard can't encode the record's type.
-    #[error(transparent)]
-    Postcard(#[from] postcard::Error),
+    #[error("its type has no encoding: {0}")]
+    Postcard(#[from] postcard::SerializerError<Infallible, Infallible>),
+}
+
+/// Why bytes can't be decoded. postcard's own messages are only the names of its variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The bytes end before the record does.
+    #[error("the record is cut short")]
+    Truncated,
+    /// They hold a value that the record's type doesn't have.
+    #[error("the record has an invalid value")]
+    Invalid,
+    /// The record is marked with the number of a format that this version doesn't know.
+    #[error("the record is in the unknown format {0}")]
+    Format(u16),
 }
 
 thread_local! {
@@ -130,13 +145,14 @@ pub fn encode<T: Serialize + ?Sized>(format: Format, record: &T) -> Result<Vec<u
 /// # Errors
 /// Same as [`encode`].
 pub fn encode_behind<T: Serialize + ?Sized>(
-    head: Vec<u8>,
+    mut head: Vec<u8>,
     format: Format,
     record: &T,
 ) -> Result<Vec<u8>, EncodeError> {
     NEEDED.set(None);
-    let encoded = within(format, || postcard::to_extend(record, head));
-    encoded.map_err(|error| NEEDED.take().map_or(error.into(), EncodeError::Newer))
+    within(format, || postcard::to_extend(record, &mut head))
+        .map_err(|error| NEEDED.take().map_or(error.into(), EncodeError::Newer))?;
+    Ok(head)
 }
 
 /// Decodes the record at the beginning of `bytes`, and returns it with the remaining bytes.
@@ -146,8 +162,13 @@ pub fn encode_behind<T: Serialize + ?Sized>(
 pub fn decode<T: DeserializeOwned>(
     format: Format,
     bytes: &[u8],
-) -> Result<(T, &[u8]), postcard::Error> {
-    within(format, || postcard::take_from_bytes(bytes))
+) -> Result<(T, &[u8]), DecodeError> {
+    within(format, || postcard::take_from_bytes(bytes)).map_err(|error| match error {
+        postcard::DeserializerError::Decode(postcard::DecodeError::Pop(_)) => {
+            DecodeError::Truncated
+        }
+        _ => DecodeError::Invalid,
+    })
 }
 
 /// Encodes a record for storage, in the oldest format that loses nothing but hints.
@@ -176,14 +197,12 @@ pub fn pack<T: Serialize + ?Sized>(record: &T) -> Result<(Format, Vec<u8>), Enco
 ///
 /// # Errors
 /// Fails if the bytes are not such a record, or if this version doesn't know the format.
-pub fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), postcard::Error> {
+pub fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
     match bytes {
         [0, low, high, record @ ..] => {
-            let format = Format::known(u16::from_le_bytes([*low, *high]));
-            decode(
-                format.ok_or(postcard::Error::DeserializeBadEncoding)?,
-                record,
-            )
+            let number = u16::from_le_bytes([*low, *high]);
+            let format = Format::known(number).ok_or(DecodeError::Format(number))?;
+            decode(format, record)
         }
         _ => decode(Format::FIRST, bytes),
     }
@@ -361,7 +380,7 @@ mod tests {
             }
         );
 
-        let written = postcard::to_allocvec(&old).unwrap();
+        let written = postcard::to_vec(&old).unwrap();
         let (read, rest): (Vec<New>, _) = unpack(&written).unwrap();
         assert_eq!(
             (read[1].labels.len(), read[1].note, rest.len()),

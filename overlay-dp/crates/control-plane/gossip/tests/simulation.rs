@@ -303,8 +303,8 @@ fn a_removed_host_is_cut_off_and_a_restored_cluster_replaces_the_state() {
             .unwrap();
         world.run(SECOND);
         world.converged().unwrap();
-        for n in 0..5 {
-            assert!(!world.nodes[n].known.is_peer(id));
+        for node in &world.nodes[..5] {
+            assert!(!node.known.is_peer(id));
         }
         // A restore: the epoch is later, but its index starts over.
         let first = world.managers.state().host(world.nodes[0].id).unwrap();

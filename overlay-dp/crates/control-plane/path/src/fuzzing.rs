@@ -80,6 +80,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
         seen: Some(addr(2)),
     };
     let all = [offer(), pong, Message::Check(check)];
-    let encode = |message| postcard::to_allocvec(message).ok();
+    let encode = |message| postcard::to_vec(message).ok();
     all.iter().filter_map(encode).collect()
 }

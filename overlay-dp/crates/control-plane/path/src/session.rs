@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Instant;
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use overlay_core::model::HostId;
 use sha2::Sha256;
 
@@ -63,7 +63,7 @@ impl Session {
 
     pub fn seal(&mut self, from: HostId, message: &Message) -> Vec<u8> {
         // postcard only fails for types that no message has.
-        self.seal_bytes(from, &postcard::to_allocvec(message).unwrap_or_default())
+        self.seal_bytes(from, &postcard::to_vec(message).unwrap_or_default())
     }
 
     pub fn seal_bytes(&mut self, from: HostId, message: &[u8]) -> Vec<u8> {

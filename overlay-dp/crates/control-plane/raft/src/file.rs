@@ -221,7 +221,7 @@ impl RaftFile {
         self.read(|_, log| {
             let mut entries = Vec::new();
             let mut size = 0;
-            for row in log.range(range)? {
+            for row in log.range((range.start_bound().cloned(), range.end_bound().cloned()))? {
                 let (index, value) = row?;
                 let body = entry(index.value(), value.value())?;
                 size += body.len();

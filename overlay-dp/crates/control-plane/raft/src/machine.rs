@@ -55,6 +55,10 @@ impl Machine {
     }
 
     /// Writes to the file, for which the runtime's threads have no time.
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn store(
         &self,
         write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,

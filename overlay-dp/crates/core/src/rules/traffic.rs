@@ -94,7 +94,7 @@ impl Traffic {
 
     /// All protocols and ports.
     pub fn everything() -> Traffic {
-        Traffic([0..=LAST].into())
+        Traffic(std::iter::once(0..=LAST).collect())
     }
 
     /// What a rule is about.

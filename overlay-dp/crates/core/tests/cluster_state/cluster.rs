@@ -95,7 +95,7 @@ impl Cluster {
             leases: Leases::new(),
             state: state.clone(),
             old_state: state.clone(),
-            saved: postcard::to_stdvec(&Leases::new()).unwrap(),
+            saved: postcard::to_vec(&Leases::new()).unwrap(),
             endpoints: Vec::new(),
             cut: false,
         };
@@ -206,7 +206,7 @@ impl Cluster {
         }
         let surplus = surplus.iter().map(|s| (s.vni, (s.offsets as u64, s.macs)));
         assert_eq!(surplus.collect::<BTreeMap<_, _>>(), returned);
-        node.saved = postcard::to_stdvec(&node.leases).unwrap();
+        node.saved = postcard::to_vec(&node.leases).unwrap();
         for back in &all {
             let answer = self.send(number, back.clone().command(id(number)), fate);
             let known = matches!(answer, Some(Err(_))) || matches!(fate, Fate::NotSent);

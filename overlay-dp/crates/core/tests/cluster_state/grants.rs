@@ -311,13 +311,13 @@ fn requests_have_a_size() {
 #[test]
 fn a_large_network_costs_nothing() {
     let mut rig = Rig::new(1);
-    let empty = postcard::to_stdvec(&rig.machine).unwrap().len();
+    let empty = postcard::to_vec(&rig.machine).unwrap().len();
     for subnet in ["10.0.0.0/8", "fd00::/64"] {
         let vni = rig.network(subnet);
         rig.ask(1, vni, LeaseRequest::Addresses(60_000)).unwrap();
         rig.ask(1, vni, LeaseRequest::Spare(64)).unwrap();
     }
-    let bytes = postcard::to_stdvec(&rig.machine).unwrap().len();
+    let bytes = postcard::to_vec(&rig.machine).unwrap().len();
     assert!(bytes - empty < 1000, "{bytes}");
 }
 

@@ -110,7 +110,7 @@ fn a_restart_remembers_what_is_on_its_way() {
     rig.ask(1, vni, LeaseRequest::Addresses(2)).unwrap();
     let mut held = Leases::new();
     let back = held.returns(rig.state(), id(1));
-    let bytes = postcard::to_stdvec(&held).unwrap();
+    let bytes = postcard::to_vec(&held).unwrap();
     let mut held: Leases = postcard::from_bytes(&bytes).unwrap();
     assert!(held.take(rig.state(), id(1), vni, None).is_err());
     assert_eq!(held.take_spare(rig.state(), id(1), vni), None);
@@ -135,7 +135,7 @@ fn a_restart_with_older_state_does_not_use_what_is_gone() {
     rig.apply(back[0].clone().command(id(1))).unwrap();
     // The cluster state shows that it is gone: it is forgotten here, and another host gets it.
     assert_eq!(held.returns(rig.state(), id(1)), []);
-    let bytes = postcard::to_stdvec(&held).unwrap();
+    let bytes = postcard::to_vec(&held).unwrap();
     rig.ask_ip(2, vni, "10.0.0.2").unwrap();
     rig.ask_mac(2, vni, "06:00:00:00:00:01").unwrap();
 

@@ -510,7 +510,7 @@ proptest! {
             }
             past.push(rig.state().clone());
 
-            let bytes = postcard::to_stdvec(&rig.machine).unwrap();
+            let bytes = postcard::to_vec(&rig.machine).unwrap();
             let back: StateMachine = postcard::from_bytes(&bytes).unwrap();
             prop_assert_eq!(&back, &rig.machine);
             let text = serde_json::to_string(rig.state()).unwrap();

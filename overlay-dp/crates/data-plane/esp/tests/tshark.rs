@@ -35,7 +35,7 @@ fn tshark_decrypts_it() {
         };
         let file = std::fs::File::create(&path).unwrap();
         let mut writer = PcapWriter::with_header(file, header).unwrap();
-        let packet = PcapPacket::new(Duration::from_secs(1), esp.len() as u32, &esp);
+        let packet = PcapPacket::new(Duration::from_secs(1), esp.len() as u32, &esp).unwrap();
         writer.write_packet(&packet).unwrap();
         drop(writer);
         let version = match family {

@@ -2,16 +2,16 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 
+use crate::dump::dump;
 use crate::{Error, Netlink, Result};
 
 /// Flags of IPv6 addresses that must not be advertised.
 const UNUSABLE: AddressHeaderFlags = AddressHeaderFlags::Tentative
-    .union(AddressHeaderFlags::Dadfailed)
+    .union(AddressHeaderFlags::DadFailed)
     .union(AddressHeaderFlags::Deprecated);
 /// `IFA_F_TEMPORARY`, which has another meaning for IPv4.
 const TEMPORARY: AddressHeaderFlags = AddressHeaderFlags::Secondary;
@@ -47,7 +47,7 @@ impl Netlink {
 
     /// All addresses of all interfaces.
     pub(crate) async fn address_messages(&self) -> Result<Vec<AddressMessage>> {
-        let messages = self.handle.address().get().execute().try_collect().await;
+        let messages = dump(|| self.handle.address().dump().execute()).await;
         messages.map_err(|e| Error::netlink("list the addresses", e))
     }
 }

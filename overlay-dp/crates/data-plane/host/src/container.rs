@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 
+use crate::routes::route_to;
 use crate::routes::{destination, ip};
 use crate::{Error, LinkInfo, Netlink, Netns, Result};
 
@@ -118,13 +118,9 @@ impl Netlink {
         metric: u32,
     ) -> Result<()> {
         let action = format!("add the route to {to} through {gateway}");
-        let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(to.network(), to.prefix())
-            .and_then(|route| route.gateway(gateway))
-            .map_err(|error| Error::kernel(&action, std::io::Error::other(error)))?;
+        let route = route_to(to).gateway(gateway).priority(metric).build();
         Netlink::inside(netns, |inside| async move {
-            let request = inside.handle.route().add(route.priority(metric).build());
-            let added = request.replace().execute().await;
+            let added = inside.handle.route().replace(route).execute().await;
             added.map_err(|error| Error::netlink(action, error))
         })
         .await

@@ -1,6 +1,5 @@
 //! The host's network configuration as text, for bug reports from hosts without `ip`.
 
-use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::RouteAttribute;
 
 use crate::addresses::address;
@@ -52,8 +51,8 @@ impl Netlink {
             }
             text += &format!(" {:?} {:?}\n", route.header.kind, route.header.protocol);
         }
-        for version in [IpVersion::V4, IpVersion::V6] {
-            let rules = self.rule_messages(version).await?;
+        for ipv6 in [false, true] {
+            let rules = self.rules(ipv6).await?;
             text.extend(
                 rules
                     .iter()

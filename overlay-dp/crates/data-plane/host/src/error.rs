@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use overlay_common::wire::Family;
 use overlay_core::shell;
-use rtnetlink::packet_core::ErrorMessage;
 
 /// A result with this crate's [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
@@ -336,7 +335,7 @@ impl Error {
 /// The kernel's errno; `None` if the error is the library's own.
 pub(crate) fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
-        rtnetlink::Error::NetlinkError(message) => Some(-message.raw_code()),
+        rtnetlink::Error::NetlinkError(message) => Some(-message.code),
         _ => None,
     }
 }
@@ -364,10 +363,7 @@ pub(crate) fn ignore_errnos(
 
 fn io_error(error: rtnetlink::Error) -> io::Error {
     match error {
-        rtnetlink::Error::NetlinkError(ErrorMessage { code: Some(_), .. }) => {
-            // An ACK would have no code, so this one is an errno.
-            io::Error::from_raw_os_error(errno(&error).unwrap_or_default())
-        }
+        rtnetlink::Error::NetlinkError(message) => message.to_io(),
         other => io::Error::other(other.to_string()),
     }
 }

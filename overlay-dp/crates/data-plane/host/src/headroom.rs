@@ -6,8 +6,7 @@
 //! bridge holds the idle device of [`outer_gro`] and the host end of each container's veth. It is
 //! never up, and so drops whatever the programs on those ports let pass.
 
-use rtnetlink::packet_route::link::LinkAttribute;
-use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec};
+use rtnetlink::{LinkBridge, LinkUnspec};
 
 use crate::link::birth_mark;
 use crate::{Error, Netlink, Result, outer_gro};
@@ -22,10 +21,7 @@ impl Netlink {
     /// Returns an error if the kernel has no bridge support, or if an interface of this name is not `owner`'s.
     pub async fn create_headroom(&self, port: u16, owner: &str) -> Result<()> {
         if self.link(NAME).await?.is_none() {
-            // `LinkBridge::new` would bring it up.
-            let message = LinkMessageBuilder::<LinkBridge>::new(NAME)
-                .append_extra_attribute(LinkAttribute::Group(birth_mark(owner)))
-                .build();
+            let message = LinkBridge::new(NAME).link_group(birth_mark(owner)).build();
             let made = self.handle.link().add(message).execute().await;
             made.map_err(|e| Error::netlink(format!("create {NAME}"), e))?;
             self.mark(NAME, owner).await?;

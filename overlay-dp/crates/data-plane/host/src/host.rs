@@ -44,12 +44,8 @@ impl Netlink {
     /// Same as [`Netlink::new`], but the kernel applies the filters in requests for dumps.
     pub(crate) fn filtering() -> Result<Netlink> {
         let runtime = runtime()?;
-        let (mut connection, handle) = connect()?;
-        let set = connection
-            .socket_mut()
-            .socket_ref()
-            .set_netlink_get_strict_chk(true);
-        set.map_err(|e| Error::kernel("configure a netlink socket", e))?;
+        let (connection, handle, _) = rtnetlink::new_connection_with_strict_check()
+            .map_err(|e| Error::kernel("open a netlink socket", e))?;
         runtime.spawn(connection);
         Ok(Netlink { handle })
     }
@@ -69,7 +65,7 @@ impl Netlink {
         tokio::select! {
             biased;
             done = work => done,
-            () = connection => Err(Error::kernel(
+            _ = connection => Err(Error::kernel(
                 "talk to the kernel",
                 io::Error::from(io::ErrorKind::ConnectionAborted),
             )),

@@ -1,8 +1,8 @@
 //! The tc filters that others have on an interface.
 
-use futures_util::TryStreamExt;
 use rtnetlink::packet_route::tc::{TcAttribute, TcMessage};
 
+use crate::dump::dump;
 use crate::{Error, Netlink, Result};
 
 impl Netlink {
@@ -17,8 +17,12 @@ impl Netlink {
     }
 
     pub(crate) async fn ingress_filters(&self, ifindex: u32) -> Result<Vec<TcMessage>> {
-        let request = self.handle.traffic_filter(ifindex.cast_signed()).get();
-        let filters = request.ingress().execute().try_collect().await;
+        let request = || {
+            let mut request = self.handle.traffic_filter().dump().parent_ingress();
+            request.message_mut().header.index = ifindex.cast_signed();
+            request.execute()
+        };
+        let filters = dump(request).await;
         filters.map_err(|error| Error::netlink("list the tc filters", error))
     }
 }

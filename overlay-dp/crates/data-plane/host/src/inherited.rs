@@ -13,9 +13,7 @@ pub fn take_descriptors() -> Vec<(OwnedFd, String)> {
     if IS_TAKEN.swap(true, Ordering::Relaxed) {
         return Vec::new();
     }
-    let passed = sd_notify::listen_fds_with_names(false)
-        .into_iter()
-        .flatten();
+    let passed = sd_notify::listen_fds_with_names().into_iter().flatten();
     // SAFETY: the library has checked that they were passed to this process, and are open. Nothing
     // else knows them, and this runs once.
     let own = |(fd, name)| (unsafe { OwnedFd::from_raw_fd(fd) }, name);

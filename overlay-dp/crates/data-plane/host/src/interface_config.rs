@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
+use futures_util::{TryStreamExt, future};
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -12,7 +12,8 @@ use rtnetlink::packet_route::route::{
 };
 
 use crate::addresses::address;
-use crate::error::{errno, ignore_errnos};
+use crate::dump::dump;
+use crate::error::{ignore_errnos, unless_errnos};
 use crate::routes::{destination, ip};
 use crate::{Error, InterfaceNames, Netlink, Result};
 
@@ -94,22 +95,17 @@ pub async fn ip_configs(only: Option<u32>) -> Result<Vec<ConfigEntry>> {
         }
     }
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family;
-        request.attributes.extend(only.map(RouteAttribute::Oif));
-        let mut routes = Box::pin(host.handle.route().get(request).execute());
-        loop {
-            match routes.try_next().await {
-                // A kernel without IPv6 responds with the routes of its other families.
-                Ok(Some(route)) if route.header.address_family != family => {}
-                Ok(Some(route)) => {
-                    if let Some((ifindex, config)) = route_config(&route) {
-                        add(ifindex, config, Message::Route(route))?;
-                    }
-                }
-                Ok(None) => break,
-                Err(error) if errno(&error) == Some(libc::ENODEV) => break,
-                Err(error) => return Err(Error::netlink("list the routes", error)),
+        let request = || {
+            // Index 0 stands for all interfaces.
+            let routes = host.handle.route().dump().match_family(family);
+            let routes = routes.match_oif(only.unwrap_or_default()).execute();
+            // A kernel without IPv6 responds with the routes of its other families.
+            routes.try_filter(|route| future::ready(route.header.address_family == family))
+        };
+        let routes = unless_errnos(dump(request).await, &[libc::ENODEV], "list the routes")?;
+        for route in routes.into_iter().flatten() {
+            if let Some((ifindex, config)) = route_config(&route) {
+                add(ifindex, config, Message::Route(route))?;
             }
         }
     }

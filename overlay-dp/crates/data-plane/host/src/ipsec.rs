@@ -4,13 +4,13 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use libc::NETLINK_XFRM;
 use overlay_common::wire::PROTO_UDP;
-use rtnetlink::packet_core::{NLM_F_DUMP, NlasIterator};
-use rtnetlink::sys::protocols::NETLINK_XFRM;
+use rtnetlink::packet_core::NLM_F_DUMP;
 use rtnetlink::sys::{AsyncSocket as _, SocketAddr, TokioSocket};
 
 use crate::host::wait_for_change;
-use crate::raw_netlink::{bytes, exchange};
+use crate::raw_netlink::{self, bytes, exchange};
 use crate::{Error, Result};
 
 /// These are from linux/xfrm.h.
@@ -72,9 +72,9 @@ impl PolicyChanges {
     /// # Errors
     /// Returns an error if the kernel has IPsec, but refuses.
     pub fn subscribe() -> Result<PolicyChanges> {
-        let subscribed = TokioSocket::new(NETLINK_XFRM).and_then(|mut socket| {
+        let subscribed = TokioSocket::new(NETLINK_XFRM).and_then(|socket| {
             let group = SocketAddr::new(0, XFRMGRP_POLICY);
-            socket.socket_mut().bind(&group).map(|()| socket)
+            socket.socket_ref().bind(&group).map(|()| socket)
         });
         match subscribed {
             Ok(socket) => Ok(PolicyChanges(Some(socket))),
@@ -117,9 +117,9 @@ impl Policy {
     /// exemptions that may only apply to some of their packets.
     fn read(info: &[u8; INFO_LEN], attributes: &[u8]) -> Option<Policy> {
         let [mut has_mark, mut has_template] = [false; 2];
-        for attribute in NlasIterator::new(attributes).flatten() {
+        for attribute in raw_netlink::attributes(attributes) {
             let is_set = attribute.value().iter().take(4).any(|byte| *byte != 0);
-            match attribute.kind() {
+            match attribute.kind_bare() {
                 XFRMA_TMPL => has_template = true,
                 XFRMA_MARK => has_mark = is_set,
                 // It only applies to what is routed into an xfrm interface.

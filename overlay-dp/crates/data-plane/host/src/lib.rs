@@ -19,6 +19,7 @@ mod error;
 pub mod container;
 pub mod container_files;
 mod describe;
+mod dump;
 mod ethtool;
 mod headroom;
 mod host;

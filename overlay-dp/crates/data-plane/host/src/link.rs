@@ -10,6 +10,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
+use crate::dump::dump;
 use crate::error::{ignore_errnos, unless_errnos};
 use crate::{Error, Netlink, Netns, Result};
 
@@ -201,7 +202,10 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried. A missing interface is `None`.
     pub async fn link(&self, name: &str) -> Result<Option<LinkInfo>> {
-        let request = self.handle.link().get().match_name(name.to_owned());
+        // This is `match_name`, which would drop an interface that is found by an alternative name.
+        let mut request = self.handle.link().dump().match_ifindex(0);
+        let any_name = LinkAttribute::AltIfName(name.to_owned());
+        request.message_mut().attributes.push(any_name);
         one_link(request, format!("look up interface {name}")).await
     }
 
@@ -210,7 +214,7 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried. A missing interface is `None`.
     pub async fn link_by_index(&self, index: u32) -> Result<Option<LinkInfo>> {
-        let request = self.handle.link().get().match_index(index);
+        let request = self.handle.link().dump().match_ifindex(index);
         one_link(request, format!("look up interface {index}")).await
     }
 
@@ -224,7 +228,7 @@ impl Netlink {
     }
 
     pub(crate) async fn link_messages(&self) -> Result<Vec<LinkMessage>> {
-        let messages = self.handle.link().get().execute().try_collect().await;
+        let messages = dump(|| self.handle.link().dump().execute()).await;
         messages.map_err(|e| Error::netlink("list the interfaces", e))
     }
 
@@ -260,7 +264,7 @@ impl Netlink {
     /// Returns an error if the kernel refuses.
     pub async fn delete_link(&self, name: &str) -> Result<bool> {
         let message = LinkUnspec::new_with_name(name).build();
-        let deleted = self.handle.link().del_with_message(message).execute().await;
+        let deleted = self.handle.link().del(message).execute().await;
         let doing = format!("delete interface {name}");
         Ok(unless_errnos(deleted, &[libc::ENODEV], doing)?.is_some())
     }
@@ -273,26 +277,26 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel refuses; some interfaces may be deleted already.
     pub async fn delete_links(&self, indexes: &[u32], owner: &str) -> Result<()> {
-        let group = LinkAttribute::Group(birth_mark(owner));
+        let group = birth_mark(owner);
         for part in indexes.chunks(DELETED_AT_ONCE) {
             for index in part {
-                let message = LinkUnspec::new_with_index(*index)
-                    .append_extra_attribute(group.clone())
+                let message = LinkUnspec::new_with_ifindex(*index)
+                    .link_group(group)
                     .build();
                 let set = self.handle.link().change(message).execute().await;
                 ignore_errnos(set, &[libc::ENODEV], format!("set the group of {index}"))?;
             }
             let message = LinkMessageBuilder::<LinkUnspec>::new()
-                .append_extra_attribute(group.clone())
+                .link_group(group)
                 .build();
-            let deleted = self.handle.link().del_with_message(message).execute().await;
+            let deleted = self.handle.link().del(message).execute().await;
             ignore_errnos(deleted, &[libc::ENODEV], "delete a group of interfaces")?;
         }
         Ok(())
     }
 
     pub(crate) async fn delete_index(&self, link: &LinkInfo) -> Result<bool> {
-        let deleted = self.handle.link().del(link.index).execute().await;
+        let deleted = self.handle.link().del_ifindex(link.index).execute().await;
         let doing = format!("delete interface {}", link.name);
         Ok(unless_errnos(deleted, &[libc::ENODEV], doing)?.is_some())
     }
@@ -347,8 +351,8 @@ impl Netlink {
         ifname: &str,
         size: u32,
     ) -> Result<()> {
-        let message = LinkUnspec::new_with_name(ifname)
-            .append_extra_attribute(LinkAttribute::GroMaxSize(size));
+        let message =
+            LinkUnspec::new_with_name(ifname).append_attribute(LinkAttribute::GroMaxSize(size));
         let doing = format!("set gro_max_size of {ifname}");
         let set = |inside: Netlink| async move { inside.change(message, doing).await };
         Netlink::inside(netns, set).await
@@ -376,9 +380,7 @@ impl Netlink {
     /// Marks a new interface with `owner` as its alias, and clears the group that was its [`birth_mark`].
     pub(crate) async fn mark(&self, name: &str, owner: &str) -> Result<()> {
         self.change(
-            LinkUnspec::new_with_name(name)
-                .alias(owner)
-                .append_extra_attribute(LinkAttribute::Group(0)),
+            LinkUnspec::new_with_name(name).alias(owner).link_group(0),
             format!("set the alias of {name} to '{owner}'"),
         )
         .await

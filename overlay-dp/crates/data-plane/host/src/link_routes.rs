@@ -15,8 +15,8 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel refuses.
     pub async fn set_link_route(&self, index: u32, subnet: IpNetwork, table: u32) -> Result<()> {
-        let request = self.handle.route().add(link_route(index, subnet, table));
-        let added = request.replace().execute().await;
+        let route = link_route(index, subnet, table);
+        let added = self.handle.route().replace(route).execute().await;
         added.map_err(|error| Error::netlink(format!("add the route to {subnet}"), error))
     }
 
@@ -35,12 +35,9 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel refuses.
     pub async fn remove_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
-        // Only the request to add an address builds its message for either family.
-        let mut addition = self.handle.address().add(index, ip, prefix);
-        let message = addition.message_mut().clone();
-        let deleted = self.handle.address().del(message).execute().await;
+        let deleted = self.handle.address().del_ip(index, ip, prefix).execute();
         let doing = format!("delete address {ip}/{prefix}");
-        ignore_errnos(deleted, &[libc::EADDRNOTAVAIL], doing)
+        ignore_errnos(deleted.await, &[libc::EADDRNOTAVAIL], doing)
     }
 }
 

@@ -116,23 +116,26 @@ impl Monitor {
     )> {
         let cannot = |e: std::io::Error| Error::kernel("subscribe to netlink events", e);
         tokio::runtime::Handle::try_current().map_err(|e| cannot(std::io::Error::other(e)))?;
-        let (mut connection, handle, messages) =
+        let (connection, handle, messages) =
             rtnetlink::new_multicast_connection(&GROUPS).map_err(cannot)?;
-        let socket = connection.socket_mut().socket_ref();
+        let socket = connection.socket_ref().socket_ref();
         if rustix::net::sockopt::set_socket_recv_buffer_size_force(socket, KERNEL_QUEUE).is_err() {
             tracing::debug!("can't enlarge the receive buffer for netlink events");
         }
         let (tx, rx) = mpsc::channel(QUEUE);
         let names = InterfaceNames::new()?;
-        let events = messages.flat_map(move |(message, _)| {
-            let configured = configured(&message, &names);
-            stream::iter(event(message).into_iter().chain(configured))
-        });
+        // The only error is that of the socket, which ends the stream.
+        let events = messages
+            .flat_map(stream::iter)
+            .flat_map(move |(message, _)| {
+                let configured = configured(&message, &names);
+                stream::iter(event(message).into_iter().chain(configured))
+            });
         let task = async move {
             // Dropping the handle would end the connection.
             let _handle = handle;
             tokio::select! {
-                () = connection => {}
+                _ = connection => {}
                 () = forward(events, &tx) => {}
                 () = tx.closed() => {}
             }
@@ -187,7 +190,7 @@ fn event(message: NetlinkMessage<RouteNetlinkMessage>) -> Option<HostEvent> {
                 name: link.name,
             })
         }
-        RouteNetlinkMessage::NewQueueDiscipline(m) => is_shaper(&m).then_some(HostEvent::Shaper),
+        RouteNetlinkMessage::NewQdisc(m) => is_shaper(&m).then_some(HostEvent::Shaper),
         RouteNetlinkMessage::NewNeighbour(m) => neighbour(&m, usable_mac(&m)),
         RouteNetlinkMessage::DelNeighbour(m) => neighbour(&m, None),
         RouteNetlinkMessage::NewRoute(m) | RouteNetlinkMessage::DelRoute(m) => route(&m),

@@ -3,8 +3,8 @@
 
 use std::io;
 
-use rtnetlink::packet_core::{DefaultNla, Emitable as _, NLM_F_ACK};
-use rtnetlink::sys::protocols::NETLINK_GENERIC;
+use libc::NETLINK_GENERIC;
+use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, Nla as _};
 
 use crate::Error;
 use crate::raw_netlink::{attribute, exchange};
@@ -61,8 +61,7 @@ fn ask(ifindex: u32) -> io::Result<Option<XdpFeatures>> {
 /// Sends a request, and returns the attributes of the reply.
 fn request(family: u16, command: u8, argument: DefaultNla) -> io::Result<Vec<u8>> {
     let mut payload = vec![command, 1, 0, 0];
-    payload.resize(HEADER_LEN + argument.buffer_len(), 0);
-    argument.emit(&mut payload[HEADER_LEN..]);
+    argument.emit(&mut payload).map_err(io::Error::other)?;
     let mut attributes = Vec::new();
     exchange(NETLINK_GENERIC, family, NLM_F_ACK, &payload, |reply| {
         attributes = reply.get(HEADER_LEN..).unwrap_or_default().to_vec();

@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use overlay_core::model::MacAddr;
+use rtnetlink::NeighbourMessageBuilder;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 
+use crate::addresses::address;
 use crate::error::errno;
 use crate::link::mac;
 use crate::paths::Neighbour;
@@ -96,15 +97,13 @@ impl Netlink {
     /// Returns an error if there is no such interface, or if it can't have neighbours of that
     /// address family.
     pub async fn keep_fresh(&self, ip: IpAddr, ifindex: u32) -> Result<()> {
-        self.handle
-            .neighbours()
-            .add(ifindex, ip)
-            .state(NeighbourState::None)
-            .flags(NeighbourFlags::Use)
-            // Without this, rtnetlink only asks for new entries.
-            .replace()
-            .execute()
-            .await
+        let neighbour = NeighbourMessageBuilder::new()
+            .ifindex(ifindex)
+            .destination(ip)
+            .state(NeighbourState::empty())
+            .flags(NeighbourFlags::Use);
+        let used = self.handle.neighbour().replace(neighbour.build()).execute();
+        used.await
             .map_err(|e| Error::netlink(format!("look for neighbour {ip}"), e))
     }
 
@@ -112,11 +111,7 @@ impl Netlink {
         if dst.is_ipv4() != src.is_ipv4() {
             return Err(Error::NoRoute(dst));
         }
-        let message = lookup_request(dst, Some(src));
-        match Box::pin(self.handle.route().get(message).execute())
-            .try_next()
-            .await
-        {
+        match self.query_route(lookup_request(dst, Some(src))).await {
             Ok(Some(route)) => Ok(route),
             Ok(None) => Err(Error::NoRoute(dst)),
             // The errno for a source address that isn't ours depends on the kernel version, and is
@@ -135,21 +130,15 @@ impl Netlink {
     }
 
     async fn has_address(&self, ip: IpAddr) -> Result<bool> {
-        let request = self.handle.address().get().set_address_filter(ip);
-        let found = Box::pin(request.execute()).try_next().await;
-        found
-            .map(|message| message.is_some())
-            .map_err(|e| Error::netlink("list the addresses", e))
+        let messages = self.address_messages().await?;
+        Ok(messages.iter().any(|message| address(message) == Some(ip)))
     }
 }
 
 /// The MAC address, if the kernel would use this entry to send.
 pub(crate) fn usable_mac(message: &NeighbourMessage) -> Option<MacAddr> {
-    use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
-    if !matches!(
-        message.header.state,
-        Reachable | Stale | Delay | Probe | Permanent | Noarp
-    ) {
+    let unresolved = NeighbourState::Incomplete | NeighbourState::Failed;
+    if message.header.state.difference(unresolved).is_empty() {
         return None;
     }
     mac(find_attribute!(message.attributes, NeighbourAttribute::LinkLayerAddress(bytes) => bytes)?)

@@ -79,11 +79,11 @@ impl Netlink {
         is_open: bool,
     ) -> Result<Option<LinkInfo>> {
         let name = name(port);
-        let request = self.handle.link().get().match_name(name.clone());
+        let request = self.handle.link().dump().match_name(name.clone());
         let found = Box::pin(request.execute()).try_next().await;
         let link = unless_errnos(found, &[libc::ENODEV], format!("look for {name}"))?.flatten();
         let info = link.as_ref().and_then(vxlan_info);
-        let was_open = info.is_some_and(|info| !info.contains(&InfoVxlan::Vnifilter(true)));
+        let was_open = info.is_some_and(|info| !info.contains(&InfoVxlan::VniFilter(true)));
         if was_open != is_open {
             self.delete_owned(&name, owner).await?;
             self.add_outer_gro(port, owner, is_open).await?;
@@ -103,7 +103,7 @@ impl Netlink {
             .udp_zero_csum6_rx(is_open)
             .learning(false)
             .port(port)
-            .append_extra_attribute(LinkAttribute::Group(birth_mark(owner)))
+            .link_group(birth_mark(owner))
             .build();
         if !self.add_link(message, format!("create {name}")).await? {
             return Err(Error::TakenOnHost(name));

@@ -5,20 +5,18 @@
 
 use std::net::IpAddr;
 
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::TryStreamExt;
 use overlay_core::model::MacAddr;
-use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
+use rtnetlink::packet_route::neighbour::{NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteNextHopFlags, RouteType,
 };
 
-use crate::error::ignore_errnos;
+use crate::error::{ignore_errnos, unless_errnos};
 use crate::nexthop::usable_mac;
 use crate::route_lookup::lookup_request;
-use crate::routes::{address_family, gateway, mtu};
-use crate::{Error, Netlink, Result};
+use crate::routes::{gateway, gateway_of_hop, mtu};
+use crate::{Netlink, Result};
 
 /// A path to a VTEP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,8 +75,7 @@ impl Netlink {
         }
         let mut message = lookup_request(dst, Some(src));
         message.header.flags = RouteFlags::FibMatch;
-        let request = self.handle.route().get(message);
-        Box::pin(request.execute()).try_next().await.ok().flatten()
+        self.query_route(message).await.ok().flatten()
     }
 
     /// Asks the kernel about a neighbour.
@@ -86,27 +83,12 @@ impl Netlink {
     /// # Errors
     /// Returns an error if the kernel can't be queried.
     pub async fn neighbour_of(&self, ip: IpAddr, ifindex: u32) -> Result<Neighbour> {
-        let message = neighbour_message(ip, ifindex);
-        // rtnetlink's own request would dump the whole table.
-        let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNeighbour(message));
-        request.header.flags = NLM_F_REQUEST;
-        let doing = || format!("look up neighbour {ip}");
-        let mut replies = self
-            .handle
-            .clone()
-            .request(request)
-            .map_err(|e| Error::netlink(doing(), e))?;
-        while let Some(reply) = replies.next().await {
-            match reply.payload {
-                NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(found)) => {
-                    return Ok(state_of(&found));
-                }
-                NetlinkPayload::Error(e) if e.raw_code() == -libc::ENOENT => break,
-                NetlinkPayload::Error(e) => return Err(Error::kernel(doing(), e.to_io())),
-                _ => {}
-            }
-        }
-        Ok(Neighbour::Unknown)
+        let request = self.handle.neighbour().lookup(ifindex, ip);
+        let found = Box::pin(request.execute()).try_next().await;
+        let found = unless_errnos(found, &[libc::ENOENT], format!("look up neighbour {ip}"))?;
+        Ok(found
+            .flatten()
+            .map_or(Neighbour::Unknown, |it| state_of(&it)))
     }
 
     /// Makes the kernel forget a neighbour's MAC address and resolve it again: the known address
@@ -115,20 +97,11 @@ impl Netlink {
     /// # Errors
     /// Returns an error if there is no such interface.
     pub async fn look_again(&self, ip: IpAddr, ifindex: u32) -> Result<()> {
-        let message = neighbour_message(ip, ifindex);
-        let deleted = self.handle.neighbours().del(message).execute().await;
+        let request = self.handle.neighbour().del_neigh(ifindex, ip);
+        let deleted = request.execute().await;
         ignore_errnos(deleted, &[libc::ENOENT], format!("forget neighbour {ip}"))?;
         self.keep_fresh(ip, ifindex).await
     }
-}
-
-fn neighbour_message(ip: IpAddr, ifindex: u32) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.ifindex = ifindex;
-    message.header.family = address_family(ip.is_ipv6());
-    let destination = NeighbourAttribute::Destination(ip.into());
-    message.attributes.push(destination);
-    message
 }
 
 fn state_of(message: &NeighbourMessage) -> Neighbour {
@@ -140,9 +113,9 @@ fn state_of(message: &NeighbourMessage) -> Neighbour {
 }
 
 fn paths_of(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
-    let path = |ifindex, attributes: &[RouteAttribute], weight| UnderlayPath {
+    let path = |ifindex, gateway: Option<IpAddr>, weight| UnderlayPath {
         ifindex,
-        gateway_or_dst: gateway(attributes).unwrap_or(dst),
+        gateway_or_dst: gateway.unwrap_or(dst),
         weight,
         mtu: mtu(route),
         is_dead: false,
@@ -150,14 +123,14 @@ fn paths_of(route: &RouteMessage, dst: IpAddr) -> Vec<UnderlayPath> {
     let mut paths = Vec::new();
     for attribute in &route.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => paths.push(path(*index, &route.attributes, 1)),
+            RouteAttribute::Oif(index) => paths.push(path(*index, gateway(&route.attributes), 1)),
             RouteAttribute::MultiPath(hops) => {
                 for hop in hops {
-                    let gone = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
+                    let gone = RouteNextHopFlags::Dead | RouteNextHopFlags::LinkDown;
                     let weight = u16::from(hop.hops) + 1;
                     paths.push(UnderlayPath {
                         is_dead: hop.flags.intersects(gone),
-                        ..path(hop.interface_index, &hop.attributes, weight)
+                        ..path(hop.interface_index, gateway_of_hop(hop), weight)
                     });
                 }
             }

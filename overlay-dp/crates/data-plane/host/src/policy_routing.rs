@@ -16,10 +16,10 @@ use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 use libc::EEXIST;
-use rtnetlink::RuleAddRequest;
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RulePortRange};
+use rtnetlink::{RuleMessageBuilder, RuleNewRequest};
 
 use crate::error::ignore_errnos;
 use crate::routes::{address_family, default_route_via, route_to};
@@ -48,9 +48,6 @@ const OWN: u32 = 30_001;
 const UNBOUND: u32 = 30_002;
 /// The priority of a rule without effect, at which packets that skip our rules continue.
 const END: u32 = 30_003;
-/// The kernel's `FIB_RULE_FIND_SADDR`: the rule is also for packets that have no source address
-/// yet, if its route gives them the rule's.
-const FIND_SADDR: RuleFlags = RuleFlags::from_bits_retain(0x0001_0000);
 
 /// A container's interface on a network where some of the container's ports are published.
 #[derive(Clone, Copy, Debug)]
@@ -127,7 +124,7 @@ impl Netlink {
     async fn leave_to_main_table(&self, subnet: IpNetwork, table: u32) -> Result<()> {
         let route = route_to(subnet).kind(RouteType::Throw);
         let route = route.table_id(table).build();
-        let added = self.handle.route().add(route).replace().execute().await;
+        let added = self.handle.route().replace(route).execute().await;
         ignore_errnos(added, &[EEXIST], format!("add a route for {subnet}"))
     }
 
@@ -145,7 +142,7 @@ impl Netlink {
         let table = TABLES + index;
         let route = default_route_via(gateway).output_interface(index);
         let route = route.table_id(table).build();
-        let added = self.handle.route().add(route).replace().execute().await;
+        let added = self.handle.route().replace(route).execute().await;
         let doing = format!("add a route for the answers of {ip}");
         ignore_errnos(added, &[EEXIST], doing)?;
         let ipv6 = ip.is_ipv6();
@@ -181,7 +178,7 @@ impl Netlink {
     }
 
     /// A rule that makes packets skip the rest of ours.
-    fn skip_rule(&self, priority: u32) -> RuleAddRequest {
+    fn skip_rule(&self, priority: u32) -> RuleNewRequest {
         let mut rule = self.new_rule(priority, 0, RuleAction::Goto);
         rule.message_mut().attributes.push(RuleAttribute::Goto(END));
         rule
@@ -192,12 +189,13 @@ impl Netlink {
         Self::add_rule_for(self.new_rule(priority, table, RuleAction::ToTable), packets).await
     }
 
-    fn new_rule(&self, priority: u32, table: u32, action: RuleAction) -> RuleAddRequest {
-        let rule = self.handle.rule().add();
-        rule.table_id(table).priority(priority).action(action)
+    fn new_rule(&self, priority: u32, table: u32, action: RuleAction) -> RuleNewRequest {
+        let rule = RuleMessageBuilder::<IpAddr>::new().table_id(table);
+        let rule = rule.priority(priority).action(action);
+        self.handle.rule().add(rule.build())
     }
 
-    async fn add_rule_for(mut rule: RuleAddRequest, packets: Packets) -> Result<()> {
+    async fn add_rule_for(mut rule: RuleNewRequest, packets: Packets) -> Result<()> {
         let message = rule.message_mut();
         let (ipv6, from) = match packets {
             Packets::All { ipv6 } => {
@@ -220,7 +218,9 @@ impl Netlink {
                 match ip {
                     IpAddr::V4(_) => (false, Some(Ipv4Addr::UNSPECIFIED.into())),
                     IpAddr::V6(_) => {
-                        message.header.flags = FIND_SADDR;
+                        // The rule is also for packets that have no source address yet, if its
+                        // route gives them the rule's.
+                        message.header.flags = RuleFlags::FindSaddr;
                         (true, Some(ip))
                     }
                 }
@@ -236,7 +236,7 @@ impl Netlink {
 }
 
 /// Limits a rule to the packets in whose mark the bit of [`OWN_FLOW_MARK`] is as in `mark`.
-fn with_mark(mut rule: RuleAddRequest, mark: u32) -> RuleAddRequest {
+fn with_mark(mut rule: RuleNewRequest, mark: u32) -> RuleNewRequest {
     let attributes = [
         RuleAttribute::FwMark(mark),
         RuleAttribute::FwMask(OWN_FLOW_MARK),
@@ -261,7 +261,7 @@ fn from_published_ports(ip: IpAddr, published: &Published<'_>) -> Vec<Packets> {
 /// The part of a range that a rule can match. The kernel refuses port 65535.
 fn rule_ports(ports: &RangeInclusive<u16>) -> Option<RulePortRange> {
     let (start, end) = (*ports.start(), (*ports.end()).min(u16::MAX - 1));
-    (start <= end).then_some(RulePortRange { start, end })
+    (start <= end).then_some(RulePortRange::new(start, end))
 }
 
 /// The first address of the same family as the gateway.

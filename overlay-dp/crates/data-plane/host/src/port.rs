@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use ipnetwork::IpNetwork;
 use overlay_core::model::MacAddr;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
 
@@ -146,8 +146,8 @@ impl Netlink {
             .build();
         let message = LinkVeth::new(spec.host_ifname, spec.container_ifname)
             .mtu(spec.host_mtu)
-            .append_extra_attribute(LinkAttribute::Group(birth_mark(spec.owner)))
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .link_group(birth_mark(spec.owner))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
             .build();
         let doing = format!(
             "create the veth pair {} and {}",
@@ -235,10 +235,10 @@ impl Netlink {
     }
 
     pub(crate) async fn add_address(&self, index: u32, ip: IpAddr, prefix: u8) -> Result<()> {
-        let mut request = self.handle.address().add(index, ip, prefix);
+        let mut request = self.handle.address().add_ip(index, ip, prefix);
         if ip.is_ipv6() {
             // The agent has given this address to nobody else, so duplicate address detection is unnecessary.
-            request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+            request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
         }
         request
             .execute()

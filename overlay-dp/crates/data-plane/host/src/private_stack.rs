@@ -5,7 +5,7 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, NeighbourMessageBuilder};
 
 use crate::{Error, Netlink, Netns, Result};
 
@@ -46,16 +46,17 @@ impl Netlink {
         let peer = LinkMessageBuilder::<LinkUnspec>::new().name(TAP);
         let pair = LinkVeth::new(STACK, TAP)
             .address(PrivateStack::MAC.to_vec())
-            .append_extra_attribute(LinkAttribute::GsoMaxSegs(1))
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())));
+            .append_attribute(LinkAttribute::GsoMaxSegs(1))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]));
         let added = self.handle.link().add(pair.build()).execute();
         added.await.map_err(failed)?;
         let stack = self.start_link(STACK).await?;
         let tap = self.start_link(TAP).await?;
         let (ip, mac) = NEXT_HOP;
         self.add_address(stack, PrivateStack::IP.into(), 30).await?;
-        let neighbour = self.handle.neighbours().add(stack, ip.into());
-        let added = neighbour.link_layer_address(&mac).execute();
+        let neighbour = NeighbourMessageBuilder::new().ifindex(stack);
+        let neighbour = neighbour.destination(ip.into()).link_layer_address(&mac);
+        let added = self.handle.neighbour().add(neighbour.build()).execute();
         added.await.map_err(failed)?;
         self.add_default_route(stack, ip.into()).await?;
         Ok(tap)

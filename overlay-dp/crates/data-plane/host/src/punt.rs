@@ -96,11 +96,11 @@ impl Netlink {
         let mut peer = LinkMessageBuilder::<LinkUnspec>::new().name(far).mtu(mtu);
         let mut message = LinkVeth::new(near, far).mtu(mtu);
         for attribute in attributes {
-            peer = peer.append_extra_attribute(attribute.clone());
-            message = message.append_extra_attribute(attribute);
+            peer = peer.append_attribute(attribute.clone());
+            message = message.append_attribute(attribute);
         }
         let message = message
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]))
             .build();
         let doing = format!("create the veth pair {near} and {far}");
         if !self.add_link(message, doing).await? {

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
+use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use crate::error::errno;
-use crate::routes::{address_family, interfaces};
+use crate::routes::interfaces;
 use crate::{Error, Netlink, Result};
 
 /// The result of a route lookup.
@@ -31,8 +32,7 @@ impl Netlink {
         let mut message = lookup_request(to, from.map(|(source, _)| source));
         let input = from.map(|(_, index)| RouteAttribute::Iif(index));
         message.attributes.extend(input);
-        let request = self.handle.route().get(message);
-        match Box::pin(request.execute()).try_next().await {
+        match self.query_route(message).await {
             Ok(Some(route)) => Ok(match (route.header.kind, interfaces(&route).next()) {
                 (RouteType::Local, _) => Routed::Local,
                 (RouteType::Unicast, Some(index)) => Routed::Through(index),
@@ -45,19 +45,23 @@ impl Netlink {
             Ok(None) | Err(_) => Ok(Routed::Nowhere),
         }
     }
+
+    /// Sends a [`lookup_request`].
+    pub(crate) async fn query_route(
+        &self,
+        message: RouteMessage,
+    ) -> std::result::Result<Option<RouteMessage>, rtnetlink::Error> {
+        let request = self.handle.route().lookup(message)?;
+        Box::pin(request.execute()).try_next().await
+    }
 }
 
 /// The request for the route to `to`. The `source` must be of the same address family.
 pub(crate) fn lookup_request(to: IpAddr, source: Option<IpAddr>) -> RouteMessage {
     let bits = IpNetwork::from(to).prefix();
-    // `RouteMessageBuilder` sets a table, a protocol and a type, which a lookup must not have.
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(to.is_ipv6());
-    message.header.destination_prefix_length = bits;
-    message.attributes = vec![RouteAttribute::Destination(to.into())];
-    if let Some(ip) = source {
-        message.header.source_prefix_length = bits;
-        message.attributes.push(RouteAttribute::Source(ip.into()));
+    let request = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, bits);
+    match source {
+        Some(ip) => request.source_prefix(ip, bits).build(),
+        None => request.build(),
     }
-    message
 }

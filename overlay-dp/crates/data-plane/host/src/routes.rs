@@ -3,18 +3,19 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
+    RouteNextHopAttribute, RouteType, RouteVia,
 };
 
+use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::rule::{RuleAction, RuleFlags, RuleMessage};
-use rtnetlink::{IpVersion, RouteMessageBuilder};
 
 use crate::addresses::address;
+use crate::dump::dump;
 use crate::{Error, InterfaceNames, Netlink, Result, routing_rules};
 
 /// Routes with shorter prefixes than this count as default routes, such as the halves and quarters
@@ -56,8 +57,8 @@ impl Netlink {
             }
             all.extend((!is_excepted).then_some(to));
         }
-        for family in [IpVersion::V4, IpVersion::V6] {
-            let rules = self.rule_messages(family).await?;
+        for ipv6 in [false, true] {
+            let rules = self.rules(ipv6).await?;
             all.extend(rules.iter().filter_map(diverted));
         }
         all.retain(|prefix| !is_wide(*prefix));
@@ -87,16 +88,9 @@ impl Netlink {
     /// All routes, of both address families.
     pub(crate) async fn route_messages(&self) -> Result<Vec<RouteMessage>> {
         let mut routes = Vec::new();
-        for message in [
-            RouteMessageBuilder::<Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<Ipv6Addr>::new().build(),
-        ] {
-            let found = self.handle.route().get(message).execute();
-            let found: Vec<RouteMessage> = found
-                .try_collect()
-                .await
-                .map_err(|e| Error::netlink("list the routes", e))?;
-            routes.extend(found);
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let found = dump(|| self.handle.route().dump().match_family(family).execute()).await;
+            routes.extend(found.map_err(|e| Error::netlink("list the routes", e))?);
         }
         Ok(routes)
     }
@@ -134,23 +128,13 @@ impl Netlink {
 
 /// Starts a route to a subnet of either address family.
 pub(crate) fn route_to(subnet: IpNetwork) -> RouteMessageBuilder<IpAddr> {
-    let destination = RouteAttribute::Destination(subnet.network().into());
-    let mut route = route_with(subnet.ip(), destination);
-    route.get_mut().header.destination_prefix_length = subnet.prefix();
-    route
+    RouteMessageBuilder::<IpAddr>::new_static()
+        .destination_prefix(subnet.network(), subnet.prefix())
 }
 
 /// Starts a default route through a gateway of either address family.
 pub(crate) fn default_route_via(gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
-    route_with(gateway, RouteAttribute::Gateway(gateway.into()))
-}
-
-/// Starts a route with the address family of `ip`.
-fn route_with(ip: IpAddr, attribute: RouteAttribute) -> RouteMessageBuilder<IpAddr> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new();
-    route.get_mut().header.address_family = address_family(ip.is_ipv6());
-    route.get_mut().attributes.push(attribute);
-    route
+    RouteMessageBuilder::<IpAddr>::new_static().gateway(gateway)
 }
 
 /// The family of IPv6, or else of IPv4, in a message's header.
@@ -192,10 +176,26 @@ pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(address) => ip(address),
         // An IPv4 route with an IPv6 gateway.
-        RouteAttribute::Via(RouteVia::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        RouteAttribute::Via(RouteVia::Inet(ip)) => Some(IpAddr::V4(*ip)),
+        RouteAttribute::Via(via) => via_ip(via),
         _ => None,
     })
+}
+
+/// The gateway of one of a route's several next hops.
+pub(crate) fn gateway_of_hop(hop: &RouteNextHop) -> Option<IpAddr> {
+    hop.attributes.iter().find_map(|attribute| match attribute {
+        RouteNextHopAttribute::Gateway(address) => ip(address),
+        RouteNextHopAttribute::Via(via) => via_ip(via),
+        _ => None,
+    })
+}
+
+fn via_ip(via: &RouteVia) -> Option<IpAddr> {
+    match via {
+        RouteVia::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        RouteVia::Inet(ip) => Some(IpAddr::V4(*ip)),
+        _ => None,
+    }
 }
 
 /// The route's MTU in bytes, if it has one.

@@ -7,12 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::TryStreamExt;
 use ipnetwork::IpNetwork;
-use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::{RouteHeader, RouteProtocol};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
+use crate::dump::dump;
 use crate::error::ignore_errnos;
 use crate::routes::address_family;
 use crate::{Error, Netlink, Result};
@@ -50,9 +49,7 @@ impl Netlink {
             surplus.retain(|rule| !decode(rule).is_some_and(|it| missing.remove(&it)));
             // A rule that moves is added before it is deleted.
             for rule in missing {
-                let mut request = self.handle.rule().add();
-                *request.message_mut() = encode(rule);
-                let done = request.execute().await;
+                let done = self.handle.rule().add(encode(rule)).execute().await;
                 done.map_err(|e| Error::netlink("add a routing rule", e))?;
                 added.push(rule);
             }
@@ -66,18 +63,11 @@ impl Netlink {
 
     /// The rules of a family. A kernel without IPv6 answers with those of other families.
     pub(crate) async fn rules(&self, ipv6: bool) -> Result<Vec<RuleMessage>> {
-        let version = if ipv6 { IpVersion::V6 } else { IpVersion::V4 };
-        let mut rules = self.rule_messages(version).await?;
-        rules.retain(|rule| rule.header.family == address_family(ipv6));
+        let family = address_family(ipv6);
+        let rules = dump(|| self.handle.rule().dump().match_family(family).execute()).await;
+        let mut rules = rules.map_err(|e| Error::netlink("list the routing rules", e))?;
+        rules.retain(|rule| rule.header.family == family);
         Ok(rules)
-    }
-
-    /// The kernel's unfiltered response to a request for the rules of an IP version.
-    pub(crate) async fn rule_messages(&self, version: IpVersion) -> Result<Vec<RuleMessage>> {
-        let rules = self.handle.rule().get(version).execute().try_collect();
-        rules
-            .await
-            .map_err(|e| Error::netlink("list the routing rules", e))
     }
 }
 
@@ -89,7 +79,7 @@ fn rules_for(subnet: IpNetwork, others: &[RuleMessage]) -> Vec<RoutingRule> {
         destination(rule).is_none_or(is_wider)
             && rule.header.action == RuleAction::ToTable
             && ![RouteHeader::RT_TABLE_MAIN, RT_TABLE_LOCAL].contains(&rule.header.table)
-            && !rule.attributes.contains(&RuleAttribute::L3MDev(true))
+            && !rule.attributes.contains(&RuleAttribute::L3MDev)
     };
     let first = others.iter().filter(captures).map(priority_of).min();
     let Some(first) = first.filter(|it| *it <= MAIN_PRIORITY) else {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::TryStreamExt as _;
 use overlay_core::policy::RateLimit;
-use rtnetlink::packet_core::Nla as _;
 use rtnetlink::packet_route::tc::{
     TcActionAttribute, TcActionMirrorOption, TcActionOption, TcAttribute, TcFilterU32Option,
     TcHandle, TcMessage, TcOption,
 };
 
+use crate::dump::dump;
 use crate::raw_netlink::{attribute, bytes};
 use crate::{Error, Netlink, Result};
 
@@ -51,7 +50,7 @@ impl Netlink {
     }
 
     async fn qdiscs(&self) -> Result<Vec<TcMessage>> {
-        let qdiscs = self.handle.qdisc().get().execute().try_collect().await;
+        let qdiscs = dump(|| self.handle.qdisc().dump().execute()).await;
         qdiscs.map_err(|error| Error::netlink("list the qdiscs", error))
     }
 
@@ -67,7 +66,7 @@ impl Netlink {
             };
             for attribute in actions.iter().flat_map(|action| &action.attributes) {
                 if let TcActionAttribute::Options(options) = attribute
-                    && let Some(TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))) =
+                    && let Some(TcActionOption::Mirror(TcActionMirrorOption::Params(mirror))) =
                         options.first()
                 {
                     return Ok(Some(mirror.ifindex));
@@ -93,12 +92,12 @@ fn options(message: &TcMessage) -> impl Iterator<Item = &TcOption> {
 
 /// The netlink crate doesn't know this qdisc, and returns all its options as one.
 fn limit_of(qdisc: &TcMessage) -> Option<RateLimit> {
-    let all = options(qdisc).next()?;
-    let mut encoded = vec![0; all.value_len()];
-    all.emit_value(&mut encoded);
-    let parameters = attribute(&encoded, TCA_TBF_PARMS)?;
+    let TcOption::Other(all) = options(qdisc).next()? else {
+        return None;
+    };
+    let parameters = attribute(all.value(), TCA_TBF_PARMS)?;
     let word = |at| bytes(parameters, at).map(u32::from_ne_bytes);
-    let rate = match attribute(&encoded, TCA_TBF_RATE64) {
+    let rate = match attribute(all.value(), TCA_TBF_RATE64) {
         Some(wide) => u64::from_ne_bytes(bytes(wide, 0)?),
         None => word(RATE_AT)?.into(),
     };

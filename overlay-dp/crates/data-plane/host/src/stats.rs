@@ -42,10 +42,10 @@ impl Netlink {
 
     /// The counters of one interface, in this namespace or in the one with ID `netnsid`.
     async fn traffic_of(&self, index: u32, netnsid: Option<i32>) -> Result<Option<LinkStats>> {
-        let mut request = self.handle.link().get().match_index(index);
+        let mut request = self.handle.link().dump().match_ifindex(index);
         if let Some(id) = netnsid {
             let attributes = &mut request.message_mut().attributes;
-            attributes.push(LinkAttribute::IfNetnsId(id));
+            attributes.push(LinkAttribute::IfNetNsId(id));
         }
         let answer: std::result::Result<Vec<LinkMessage>, _> =
             request.execute().try_collect().await;

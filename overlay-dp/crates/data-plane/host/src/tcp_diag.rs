@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use libc::NETLINK_SOCK_DIAG;
 use rtnetlink::packet_core::NLM_F_DUMP;
-use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
 use crate::raw_netlink::{attribute, bytes, exchange};
 use crate::sockets;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::os::fd::{AsRawFd as _, RawFd};
 
 use overlay_common::unwrap::{IPV4, IPV6, PORT};
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
 use crate::ethtool::{self, ValueCommand};
@@ -80,13 +80,13 @@ impl Unwrapper {
 impl Netlink {
     /// Creates both interfaces from the private namespace. Returns whether that has IPv6.
     async fn add_unwrapper(&self, host: RawFd, owner: &str) -> Result<bool> {
-        let group = LinkAttribute::Group(birth_mark(owner));
+        let group = birth_mark(owner);
         let link = LinkMessageBuilder::<LinkUnspec>::new()
             .name(Unwrapper::LINK)
             .setns_by_fd(host)
-            .append_extra_attribute(group.clone());
+            .link_group(group);
         let pair = LinkVeth::new(PEER, Unwrapper::LINK)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(link.build())));
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(link.build())]));
         // With metadata, one device has a socket for each IP version.
         let device = LinkVxlan::new(Unwrapper::DEVICE, 0)
             .collect_metadata(true)
@@ -94,7 +94,7 @@ impl Netlink {
             .learning(false)
             .port(PORT)
             .setns_by_fd(host)
-            .append_extra_attribute(group);
+            .link_group(group);
         for (name, message) in [
             (Unwrapper::DEVICE, device.build()),
             (Unwrapper::LINK, pair.build()),

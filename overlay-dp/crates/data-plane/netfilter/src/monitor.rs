@@ -3,7 +3,7 @@
 use std::io;
 use std::task::{Context, Poll};
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket as _, TokioSocket};
 
 use crate::socket::{BUFFER, Message, attribute, messages_in};
@@ -82,18 +82,18 @@ impl Monitor {
     }
 
     fn open(
-        protocol: isize,
+        protocol: i32,
         groups: &[u32],
         decode: for<'a> fn(&Message<'a>) -> Option<Change<'a>>,
     ) -> io::Result<Monitor> {
-        let mut socket = TokioSocket::new(protocol)?;
-        socket.socket_mut().bind_auto()?;
+        let socket = TokioSocket::new(protocol)?;
+        socket.socket_ref().bind_auto()?;
         for group in groups {
             socket.socket_ref().add_membership(*group)?;
         }
         Ok(Monitor {
             socket,
-            buffer: Vec::with_capacity(BUFFER),
+            buffer: vec![0; BUFFER],
             decode,
         })
     }
@@ -101,10 +101,9 @@ impl Monitor {
     /// Calls `each` for all changes that are queued. The task is woken when there are more.
     pub fn drain(&mut self, task: &mut Context<'_>, mut each: impl FnMut(Change<'_>)) {
         loop {
-            self.buffer.clear();
             match self.socket.poll_recv(task, &mut self.buffer) {
                 Poll::Pending => return,
-                Poll::Ready(Ok(())) => messages_in(&self.buffer)
+                Poll::Ready(Ok(len)) => messages_in(&self.buffer[..len])
                     .filter_map(|message| (self.decode)(&message))
                     .for_each(&mut each),
                 Poll::Ready(Err(error)) => {

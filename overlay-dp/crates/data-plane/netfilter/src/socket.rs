@@ -9,7 +9,7 @@ use netlink_packet_core::{
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
-use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::SocketAddr;
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 use crate::attributes::Attributes;
@@ -32,7 +32,7 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub fn open() -> io::Result<Socket> {
-        let mut socket = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
+        let socket = netlink_sys::Socket::new(libc::NETLINK_NETFILTER)?;
         let port = socket.bind_auto()?.port_number();
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_cap_ack(true)?;
@@ -40,7 +40,7 @@ impl Socket {
             socket,
             port,
             sequence: 0,
-            buffer: Vec::with_capacity(BUFFER),
+            buffer: vec![0; BUFFER],
         })
     }
 
@@ -92,14 +92,13 @@ impl Socket {
         // A dump is read to its end even after an error: the socket can't start another before.
         let mut result = Ok(());
         loop {
-            self.buffer.clear();
             // The kernel answers during `send` and `recv`, so there is never anything to wait for.
-            match self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT) {
+            let len = match self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT) {
                 // Only a flood of errors overruns the socket, and the first of them is queued.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => continue,
                 other => other?,
             };
-            for message in messages_in(&self.buffer) {
+            for message in messages_in(&self.buffer[..len]) {
                 if message.sequence_number() != self.sequence {
                     continue;
                 }

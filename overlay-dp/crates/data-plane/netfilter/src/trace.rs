@@ -3,7 +3,6 @@
 use std::io;
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::socket::{BUFFER, Message, attribute, messages_in};
 
@@ -25,12 +24,12 @@ impl Traces {
     /// # Errors
     /// Fails without CAP_NET_ADMIN, or if the kernel has no netfilter.
     pub fn open() -> io::Result<Traces> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        let socket = Socket::new(libc::NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.add_membership(NFNLGRP_NFTRACE)?;
         socket.set_no_enobufs(true)?;
-        socket.set_non_blocking(true)?;
-        let buffer = Vec::with_capacity(BUFFER);
+        socket.set_nonblocking(true)?;
+        let buffer = vec![0; BUFFER];
         Ok(Traces { socket, buffer })
     }
 
@@ -53,11 +52,10 @@ impl Traces {
         };
         let mut all = Vec::new();
         for _ in 0..limit {
-            self.buffer.clear();
-            if self.socket.recv(&mut self.buffer, 0).is_err() {
+            let Ok(len) = self.socket.recv(&mut self.buffer, 0) else {
                 break;
-            }
-            all.extend(messages_in(&self.buffer).filter_map(headers));
+            };
+            all.extend(messages_in(&self.buffer[..len]).filter_map(headers));
         }
         all
     }

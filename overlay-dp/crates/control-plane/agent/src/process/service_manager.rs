@@ -95,7 +95,7 @@ pub async fn failed(instance: &Instance, error: &anyhow::Error) {
 /// Has the service manager keep descriptors for the next agent. It closes them unless one follows.
 pub fn store(descriptors: &[BorrowedFd<'_>]) {
     let state = [NotifyState::FdStore, NotifyState::FdName(STORED)];
-    if let Err(error) = sd_notify::notify_with_fds(false, &state, descriptors) {
+    if let Err(error) = sd_notify::notify_with_fds(&state, descriptors) {
         tracing::warn!(%error, "can't pass sockets to the service manager");
     }
 }
@@ -112,7 +112,7 @@ pub fn take_stored() -> Vec<OwnedFd> {
 }
 
 fn tell(news: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, news) {
+    if let Err(error) = sd_notify::notify(news) {
         tracing::debug!(%error, "can't notify the service manager");
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserializer, Serializer, de, ser};
 use crate::hex;
 
 pub fn serialize<S: Serializer>(it: &Option<Signature>, serializer: S) -> Result<S::Ok, S::Error> {
-    let bytes = postcard::to_allocvec(it).map_err(ser::Error::custom)?;
+    let bytes = postcard::to_vec(it).map_err(ser::Error::custom)?;
     hex::serialize(&bytes, serializer)
 }
 

@@ -24,7 +24,7 @@ pub enum StreamError {
     #[error("a message of {0} bytes is too large")]
     Size(usize),
     #[error("a malformed message: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] overlay_core::format::DecodeError),
     #[error("can't send to the other host: {0}")]
     Encode(#[from] EncodeError),
     #[error("protocol violation: {0}")]

@@ -160,10 +160,10 @@ fn a_forgotten_host_is_not_missed_and_can_come_back() {
     let mut world = World::new(2);
     world.connect(0, 1);
     world.seen.clear();
-    for n in 0..2 {
-        world.hosts[n].forget(HostId(1 - n as u64));
-        world.hosts[n].forget(HostId(77));
-        assert_eq!(world.hosts[n].states().count(), 0);
+    for (n, host) in world.hosts[..2].iter_mut().enumerate() {
+        host.forget(HostId(1 - n as u64));
+        host.forget(HostId(77));
+        assert_eq!(host.states().count(), 0);
     }
     world.run(Duration::from_secs(5));
     assert!(world.seen.is_empty(), "{:?}", world.seen);

@@ -326,7 +326,7 @@ impl World {
             instance: host.instance,
             key,
         };
-        let payload = postcard::to_allocvec(&message).expect("it can be encoded");
+        let payload = postcard::to_vec(&message).expect("it can be encoded");
         match target {
             Target::Relay(to) => self.send(at, to.into(), Header::Handshake.datagram(&payload)),
             Target::Host(host) => {

@@ -9,7 +9,7 @@ use overlay_core::model::HostId;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 
 use crate::error::OpenError;
 use crate::file::{RaftFile, Seed};
@@ -133,7 +133,7 @@ impl Disk {
     }
 
     /// Fails if it is time to.
-    fn act(&self, change: Option<Change>) -> io::Result<MutexGuard<'_, State>> {
+    fn act(&self, change: Option<Change>) -> Result<MutexGuard<'_, State>, BackendError> {
         let mut state = self.0.lock();
         state.done += 1;
         let fails = state.limit.is_some_and(|limit| state.done > limit);
@@ -145,7 +145,7 @@ impl Disk {
             state.changes.extend(change);
         }
         if fails {
-            return Err(io::ErrorKind::StorageFull.into());
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         Ok(state)
     }
@@ -158,22 +158,22 @@ impl fmt::Debug for Disk {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().cached.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let (state, start) = (self.0.lock(), offset as usize);
         let found = state.cached.get(start..start + out.len());
-        out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(found.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.act(Some(Change::Length(length as usize))).map(drop)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.act(None)?;
         for change in std::mem::take(&mut state.changes) {
             change.apply(&mut state.synced, |length| length);
@@ -181,7 +181,7 @@ impl StorageBackend for Disk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let change = Change::Write(offset as usize, data.to_vec());
         self.act(Some(change))?.written += data.len() as u64;
         Ok(())

@@ -27,34 +27,35 @@ impl Backend {
             return Err(io::Error::new(ErrorKind::InvalidData, "it is empty").into());
         }
         Ok(Backend {
-            file: FileBackend::new(file)?,
+            file: FileBackend::new(file),
             path: path.to_owned(),
         })
     }
 }
 
 impl StorageBackend for Backend {
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        reserve::write(&self.path, data.len(), || self.file.write(offset, data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        let write = || Ok(self.file.write(offset, data)?);
+        Ok(reserve::write(&self.path, data.len(), write)?)
     }
 
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data()
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

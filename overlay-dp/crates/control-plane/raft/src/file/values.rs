@@ -112,5 +112,5 @@ pub fn place(index: u64) -> String {
 
 /// This crate's plain data can always be encoded. If not, reading the empty value back would fail.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }

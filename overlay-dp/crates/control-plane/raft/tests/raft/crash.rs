@@ -120,7 +120,7 @@ async fn write_some(cluster: &Cluster, round: u32, outcomes: &mut Outcomes) {
 /// outcome may be open too, so each attempt has a new name.
 async fn settle(cluster: &Cluster) {
     let start = Instant::now();
-    for n in 0.. {
+    for n in 0..u64::MAX {
         assert!(start.elapsed() < PATIENCE, "no agreement in time");
         if let Some(leader) = cluster.leader()
             && leader.propose(network(format!("last{n}"))).await.is_ok()
@@ -152,7 +152,7 @@ async fn child() {
         made => made,
     };
     let raft = raft.unwrap();
-    for n in 0.. {
+    for n in 0..u64::MAX {
         let name = format!("r{round}.n{n}");
         raft.propose(network(name.as_str())).await.unwrap();
         println!("\ndone {name}");

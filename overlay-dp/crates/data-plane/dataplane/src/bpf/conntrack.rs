@@ -41,7 +41,7 @@ impl Bpf {
         Ok(self
             .maps
             .namespaces
-            .insert(port, id.unwrap_or(CURRENT_NETNS), 0)?)
+            .insert(&port, &id.unwrap_or(CURRENT_NETNS), 0)?)
     }
 
     /// Forgets the namespace of a port that is gone.

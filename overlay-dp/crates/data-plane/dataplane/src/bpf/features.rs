@@ -62,7 +62,7 @@ fn upgrade_advice(version: &str) -> &'static str {
 /// Whether the kernel has tcx links.
 pub(super) fn has_tcx() -> bool {
     static HAS_TCX: LazyLock<bool> =
-        LazyLock::new(|| SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok());
+        LazyLock::new(|| SchedClassifier::query_tcx(c"lo", TcAttachType::Ingress).is_ok());
     *HAS_TCX
 }
 

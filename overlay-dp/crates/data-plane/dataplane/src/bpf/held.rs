@@ -26,7 +26,7 @@ impl Bpf {
 impl HeldFrames {
     /// Leaves a frame to the next agent. Returns false if there is no room for it.
     pub fn push(&mut self, frame: &[u8]) -> bool {
-        HeldFrame::new(now(), frame).is_some_and(|held| self.0.push(held, 0).is_ok())
+        HeldFrame::new(now(), frame).is_some_and(|held| self.0.push(&held, 0).is_ok())
     }
 
     /// Removes the oldest frame, and returns it with its age.

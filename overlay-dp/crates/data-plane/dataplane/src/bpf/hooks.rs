@@ -3,6 +3,7 @@
 //! gap.
 
 use std::collections::BTreeSet;
+use std::ffi::CString;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
-use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
+use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcHandle};
 use aya::programs::{Program, ProgramError, SchedClassifier, TcAttachType, Xdp};
 use nix::net::if_::if_nameindex;
 use overlay_common::layout::names;
@@ -314,17 +315,18 @@ pub(super) fn attach_clsact(
     priority: u16,
     handle: TcHandle,
 ) -> Result<()> {
+    let (name, parent) = (CString::new(interface)?, way.into());
     // This fails if the qdisc already exists.
-    let _ = tc::qdisc_add_clsact(interface);
+    let _ = tc::qdisc_add_clsact(&name);
     let options = NlOptions {
         priority,
         handle,
         ..NlOptions::default()
     };
-    let id = match program.attach_with_options(interface, way, TcAttachOptions::Netlink(options)) {
+    let id = match program.attach(&name, TcAttach::Netlink { parent, options }) {
         Ok(id) => id,
         Err(_) => {
-            let old = SchedClassifierLink::attached(interface, way, priority, handle, None)?;
+            let old = SchedClassifierLink::attached(&name, parent, priority, handle, None)?;
             program
                 .attach_to_link(old)
                 .with_context(|| format!("can't attach a tc filter to {interface}"))?
@@ -376,7 +378,8 @@ pub fn detach_uplink_filters(kept: &BTreeSet<u32>) -> Result<()> {
 /// Removes the agent's clsact filter, if there is one.
 fn detach_filter(site: Site, interface: &str) {
     let program = site.program(HookKind::Tcx);
-    if let Err(error) = tc::qdisc_detach_program(interface, site.direction(), program) {
+    let name = CString::new(interface).unwrap_or_default();
+    if let Err(error) = tc::qdisc_detach_program(&name, site.direction().into(), program) {
         tracing::debug!(interface, %error, "no filter of ours to remove");
     }
 }

@@ -1,13 +1,14 @@
 //! Read-only access to maps and hooks for other threads, so that the maps' writer needn't wait for
 //! a check of all of them.
 
+use std::ffi::CString;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use anyhow::Result;
 use aya::Pod;
 use aya::maps::{HashMap, IterableMap as _, Map, MapData};
-use aya::programs::{SchedClassifier, TcAttachType};
+use aya::programs::{ProgramInfo, SchedClassifier, TcAttachType};
 use overlay_common::layout::{
     FdbEntry, FdbKey, FloatingKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
@@ -128,11 +129,17 @@ impl HookInspector {
             HookKind::Tcx => {
                 let site = Site::named(&hook.site);
                 let direction = site.map_or(TcAttachType::Ingress, Site::direction);
-                let all = SchedClassifier::query_tcx(&hook.interface, direction);
-                all.is_ok_and(|(_, all)| all.iter().any(|other| other.id() == program))
+                let chain = tcx_chain(&hook.interface, direction);
+                chain.iter().any(|other| other.id() == program)
             }
         }
     }
+}
+
+/// An interface's tcx programs in their order; none if the kernel has no tcx, or no such interface.
+fn tcx_chain(interface: &str, direction: TcAttachType) -> Vec<ProgramInfo> {
+    let name = CString::new(interface).unwrap_or_default();
+    SchedClassifier::query_tcx(&name, direction).map_or(Vec::new(), |(_, chain)| chain)
 }
 
 /// Describes the programs that run before that of a hook. `xdp` is the interface's XDP program. clsact
@@ -143,8 +150,7 @@ pub fn earlier_programs(hook: &Hook, xdp: Option<XdpAttachment>) -> Vec<String> 
     }
     let interface = &hook.interface;
     let direction = Site::named(&hook.site).map_or(TcAttachType::Ingress, Site::direction);
-    let chain =
-        SchedClassifier::query_tcx(interface, direction).map_or(Vec::new(), |(_, chain)| chain);
+    let chain = tcx_chain(interface, direction);
     let tcx = chain.iter().map_while(|program| {
         let (name, id) = (program.name_as_str().unwrap_or_default(), program.id());
         (name != hook.program).then(|| format!("tcx program '{name}' (id {id}) on {interface}"))

@@ -2,6 +2,8 @@
 //!
 //! It is a clsact filter on the outer end, so it outlives the agent, and goes with the interface.
 
+use std::ffi::CString;
+
 use anyhow::{Context, Result};
 use aya::Ebpf;
 use aya::programs::tc::SchedClassifierLink;
@@ -9,7 +11,6 @@ use aya::programs::{Link as _, SchedClassifier, TcAttachType};
 use parking_lot::Mutex;
 
 use super::hooks::attach_clsact;
-use super::resolver::LOADER;
 
 const PROGRAM: &str = "ovl_ip_only";
 /// The filters of one priority must be of the same kind, so this is one that others are unlikely to use.
@@ -39,8 +40,7 @@ impl IpOnlyFilter<'_> {
         let ebpf = match &mut *loaded {
             Some(ebpf) => ebpf,
             None => {
-                let mut loader = LOADER.lock();
-                let mut ebpf = loader.load(OBJECT)?;
+                let mut ebpf = Ebpf::load(OBJECT)?;
                 program(&mut ebpf)?.load()?;
                 loaded.insert(ebpf)
             }
@@ -51,8 +51,9 @@ impl IpOnlyFilter<'_> {
 
     /// Removes the filter, if the interface has it.
     pub fn detach(&self) {
-        let (way, handle) = (TcAttachType::Ingress, self.handle.into());
-        match SchedClassifierLink::attached(self.interface, way, PRIORITY, handle, None) {
+        let (parent, handle) = (TcAttachType::Ingress.into(), self.handle.into());
+        let name = CString::new(self.interface).unwrap_or_default();
+        match SchedClassifierLink::attached(&name, parent, PRIORITY, handle, None) {
             Ok(link) => drop(link.detach()),
             Err(error) => tracing::debug!(self.interface, %error, "no filter to remove"),
         }

@@ -193,7 +193,7 @@ impl Bpf {
 
     /// Writes the configuration of the host for the programs.
     pub fn set_config(&mut self, config: Config) -> Result<()> {
-        Ok(self.maps.config.set(0, config, 0)?)
+        Ok(self.maps.config.set(0, &config, 0)?)
     }
 
     /// Reads the configuration that the programs use.
@@ -212,7 +212,7 @@ impl Bpf {
         Ok(self
             .maps
             .punt_passes
-            .set(0, u32::from(socket.is_none()), 0)?)
+            .set(0, &u32::from(socket.is_none()), 0)?)
     }
 
     /// Leaves the programs without a socket, so that they [hold](HeldFrames) DNS frames.
@@ -220,7 +220,7 @@ impl Bpf {
     /// # Errors
     /// Fails if the kernel refuses.
     pub fn unset_socket(&mut self) -> Result<()> {
-        self.maps.punt_passes.set(0, 0, 0)?;
+        self.maps.punt_passes.set(0, &0, 0)?;
         Ok(self
             .maps
             .xsks
@@ -303,7 +303,7 @@ impl Maps {
         fence(Ordering::SeqCst);
         let count = self.generation.get(&0, 0)?;
         // Never 0, because it turns the cache off.
-        self.generation.set(0, count.wrapping_add(1).max(1), 0)
+        self.generation.set(0, &count.wrapping_add(1).max(1), 0)
     }
 }
 

@@ -17,7 +17,7 @@ impl Bpf {
     pub fn report_drops(&mut self, time: Option<Duration>) -> Result<()> {
         let now = Duration::try_from(clock_gettime(ClockId::Monotonic))?;
         let until = time.map_or(0, |time| (now + time).as_nanos() as u64);
-        Ok(self.maps.monitor.set(0, until, 0)?)
+        Ok(self.maps.monitor.set(0, &until, 0)?)
     }
 
     /// The oldest report that hasn't been read.

@@ -139,8 +139,7 @@ impl Object {
             .override_global(names::KEEPS_TUNNEL_GSO, &settings.keeps_tunnel_gso, true)
             .load(&adapt::for_this_kernel(OBJECT)?)
             .context("the kernel rejected the eBPF programs")?;
-        drop(loader);
-        // The loader has parsed the types of the whole kernel.
+        // Parsing and relocating the object has left much free memory behind.
         overlay_host::memory::give_back();
         Ok(parsed)
     }

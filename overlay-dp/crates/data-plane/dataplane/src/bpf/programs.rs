@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use aya::Ebpf;
 use aya::programs::links::FdLink;
-use aya::programs::tc::TcAttachOptions;
+use aya::programs::tc::TcAttach;
 use aya::programs::{
     LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode,
 };
@@ -73,13 +73,11 @@ impl Linked for Xdp {
     }
 
     fn attach_new(&mut self, (interface, ifindex, _): (&str, u32, TcAttachType)) -> Result<FdLink> {
-        let id = self
-            .attach_to_if_index(ifindex, XdpMode::Driver)
-            .map_err(|error| {
-                let reason = xdp_refusal::explain(&error, self, interface, ifindex);
-                anyhow::Error::new(error)
-                    .context(format!("can't attach native XDP to {interface} ({reason})"))
-            })?;
+        let id = self.attach(ifindex, XdpMode::Driver).map_err(|error| {
+            let reason = xdp_refusal::explain(&error, self, interface, ifindex);
+            anyhow::Error::new(error)
+                .context(format!("can't attach native XDP to {interface} ({reason})"))
+        })?;
         Ok(self.take_link(id)?.try_into()?)
     }
 }
@@ -91,10 +89,13 @@ impl Linked for SchedClassifier {
         Ok(())
     }
 
-    fn attach_new(&mut self, (interface, _, way): (&str, u32, TcAttachType)) -> Result<FdLink> {
-        let options = TcAttachOptions::TcxOrder(LinkOrder::default());
+    fn attach_new(
+        &mut self,
+        (interface, ifindex, attach_type): (&str, u32, TcAttachType),
+    ) -> Result<FdLink> {
+        let order = LinkOrder::default();
         let id = self
-            .attach_with_options(interface, way, options)
+            .attach(ifindex, TcAttach::Tcx { attach_type, order })
             .with_context(|| format!("can't attach a tcx program to {interface}"))?;
         Ok(self.take_link(id)?.try_into()?)
     }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -13,7 +12,6 @@ use aya::programs::links::FdLink;
 use aya::{Ebpf, EbpfLoader};
 use overlay_common::resolver::{DEADLINE, IMPATIENT_UDP, PROGRAM, SOCKETS, TCP, UDP, WATCHED};
 use overlay_core::datapath::LAYOUT_VERSION;
-use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
@@ -27,14 +25,6 @@ const LINK: &str = "link";
 /// Built by `cargo xtask build-ebpf`.
 static OBJECT: &[u8] =
     aya::include_bytes_aligned!("../../../../../../overlay-ebpf/overlay-resolver.o");
-
-/// Each new loader parses all of the kernel's BTF, which is slow, and which the programs for containers don't need.
-pub(super) static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
-    let mut loader = EbpfLoader::new();
-    loader.btf(None);
-    overlay_host::memory::give_back();
-    Mutex::new(loader)
-});
 
 /// The program for one container: loaded, but not attached yet.
 pub struct ResolverProgram(Ebpf);
@@ -68,7 +58,7 @@ impl ResolverDeadline {
     pub fn set(&mut self, left: Option<Duration>) -> Result<()> {
         let now = Duration::try_from(clock_gettime(ClockId::Monotonic))?;
         let deadline = left.map_or(0, |left| (now + left).as_nanos());
-        Ok(self.0.set(0, u64::try_from(deadline)?, 0)?)
+        Ok(self.0.set(0, &u64::try_from(deadline)?, 0)?)
     }
 }
 
@@ -79,8 +69,7 @@ impl ResolverProgram {
     /// Fails if the kernel refuses the program.
     pub fn load(pin_dir: &Path) -> Result<ResolverProgram> {
         fs::create_dir_all(all_hooks(pin_dir))?;
-        let mut ebpf = LOADER
-            .lock()
+        let mut ebpf = EbpfLoader::new()
             .default_map_pin_directory(all_hooks(pin_dir))
             .load(OBJECT)?;
         let program = ebpf.program_mut(PROGRAM).context("it has no program")?;

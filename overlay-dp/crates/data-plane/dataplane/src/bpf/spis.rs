@@ -64,7 +64,7 @@ impl Spis {
             self.known.remove(&spi);
         }
         for spi in &on_the_wire - &self.known {
-            patiently(|| self.map.insert(spi, 1, 0))?;
+            patiently(|| self.map.insert(&spi, &1, 0))?;
             self.known.insert(spi);
         }
         Ok(())

@@ -95,7 +95,7 @@ impl Bpf {
         self.restricted.insert(ifindex);
         if !before.restricts() {
             let (key, entry) = (port_key(ifindex), entry(Certainty::UNRECORDED));
-            if let Err(error) = self.maps.conntrack.answered.insert(key, entry, ANY) {
+            if let Err(error) = self.maps.conntrack.answered.insert(&key, &entry, ANY) {
                 tracing::warn!(ifindex, %error, "can't mark a port's flows as older than its rules");
             }
         }
@@ -136,7 +136,7 @@ impl Tracker {
                 known.state = known.state.acknowledged().with(certainty);
                 known.last_seen = new.last_seen;
                 // This fails if the connection has been closed meanwhile.
-                let _ = self.maps.established.insert(key, known, EXIST);
+                let _ = self.maps.established.insert(&key, &known, EXIST);
             }
             return Ok(());
         }
@@ -146,7 +146,7 @@ impl Tracker {
             .get(&key, 0)
             .is_ok_and(|it| is_certain(&it));
         if !(is_known || (lasting && self.establish(key, new))) {
-            self.maps.transient.insert(key, new, ANY)?;
+            self.maps.transient.insert(&key, &new, ANY)?;
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Tracker {
         Ok(self
             .maps
             .answered
-            .insert(key, entry(Certainty::CERTAIN), ANY)?)
+            .insert(&key, &entry(Certainty::CERTAIN), ANY)?)
     }
 
     /// Records a UDP socket of the container behind `port`. `opened` is the direction in which its
@@ -182,7 +182,7 @@ impl Tracker {
             };
             let mut key = Key::default();
             template::socket(&mut key, port, direction.kind(), local);
-            self.maps.answered.insert(key, entry(certainty), ANY)?;
+            self.maps.answered.insert(&key, &entry(certainty), ANY)?;
         }
         Ok(())
     }
@@ -203,21 +203,27 @@ impl Tracker {
             template::address(&mut key, port, &ip16(*ip));
             self.maps
                 .answered
-                .insert(key, entry(Certainty::CERTAIN), ANY)?;
+                .insert(&key, &entry(Certainty::CERTAIN), ANY)?;
         }
         let begun = entry(Certainty::UNKNOWN);
-        Ok(self.maps.answered.insert(port_key(port), begun, ANY)?)
+        Ok(self.maps.answered.insert(&port_key(port), &begun, ANY)?)
     }
 
     /// Adds a connection to the table from which no other displaces it. Returns false if there is no
     /// room.
     fn establish(&mut self, key: Key, entry: Entry) -> bool {
-        if self.room == 0 || self.maps.established.insert(key, entry, NO_EXIST).is_err() {
+        if self.room == 0
+            || self
+                .maps
+                .established
+                .insert(&key, &entry, NO_EXIST)
+                .is_err()
+        {
             return false;
         }
         self.room -= 1;
         let serial = entry.serial;
-        let is_queued = self.sweep.push(Ticket { key, serial }, ANY).is_ok();
+        let is_queued = self.sweep.push(&Ticket { key, serial }, ANY).is_ok();
         if !is_queued {
             let _ = self.maps.established.remove(&key);
         }

@@ -56,6 +56,6 @@ impl Bpf {
 
     fn change_underlay(&mut self, change: impl FnOnce(Underlay) -> Underlay) -> Result<()> {
         let map = &mut self.maps.underlay;
-        Ok(map.set(0, change(map.get(&0, 0)?), 0)?)
+        Ok(map.set(0, &change(map.get(&0, 0)?), 0)?)
     }
 }

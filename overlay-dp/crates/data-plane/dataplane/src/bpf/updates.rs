@@ -180,11 +180,11 @@ impl TableMaps {
             MapUpdate::DelFdb(key) => absent_is_fine(self.fdb.remove(key)),
             MapUpdate::SetNeighbour(key, value) => self.neighbours.insert(key, value, 0),
             MapUpdate::DelNeighbour(key) => absent_is_fine(self.neighbours.remove(key)),
-            MapUpdate::SetFloating(key) => self.floating.insert(key, MapContents::PRESENT, 0),
+            MapUpdate::SetFloating(key) => self.floating.insert(key, &MapContents::PRESENT, 0),
             MapUpdate::DelFloating(key) => absent_is_fine(self.floating.remove(key)),
-            MapUpdate::SetPrefix(key) => self.prefixes.insert(key, MapContents::PRESENT, 0),
+            MapUpdate::SetPrefix(key) => self.prefixes.insert(key, &MapContents::PRESENT, 0),
             MapUpdate::DelPrefix(key) => absent_is_fine(self.prefixes.remove(key)),
-            MapUpdate::SetPath(key) => self.paths.insert(key, MapContents::PRESENT, 0),
+            MapUpdate::SetPath(key) => self.paths.insert(key, &MapContents::PRESENT, 0),
             MapUpdate::DelPath(key) => absent_is_fine(self.paths.remove(key)),
             // An unknown next hop never replaces a known one. The old one is the better guess, and
             // after a restart running traffic depends on it.

@@ -3,25 +3,18 @@
 //! `BPF_LINK_CREATE` only returns an error number. Drivers give their reason, such as the MTU, the
 //! number of queues or LRO, in netlink's extended ACK. So the request is repeated over netlink.
 
-use std::ffi::CStr;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use anyhow::{Result, bail};
 use aya::programs::{ProgramError, Xdp};
-use aya_obj::generated::{XDP_FLAGS_DRV_MODE, XDP_FLAGS_REPLACE, XDP_FLAGS_UPDATE_IF_NOEXIST};
 use overlay_core::shell;
 use rtnetlink::packet_core::{
-    ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
+    Emitable as _, ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
-use rtnetlink::sys::{Socket, protocols::NETLINK_ROUTE};
-
-/// The size of `struct nlmsghdr`. An ACK quotes the request's header before its attributes.
-const HEADER_LEN: usize = 16;
-/// The attribute of an extended ACK that has the text.
-const NLMSGERR_ATTR_MSG: u16 = 1;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage, LinkXdp, XdpFlags};
+use rtnetlink::sys::Socket;
 
 /// Returns the reason why attaching `program` has failed with `error`, or where to look for it.
 pub(super) fn explain(
@@ -51,25 +44,25 @@ pub(super) fn explain(
 
 fn request_reason(program: &Xdp, ifindex: u32) -> Result<Option<String>> {
     let fd = program.fd()?.as_fd().as_raw_fd();
-    let socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(nix::libc::NETLINK_ROUTE)?;
     socket.set_ext_ack(true)?;
     socket.set_cap_ack(true)?;
     let attach = vec![
         LinkXdp::Fd(fd),
-        LinkXdp::Flags(XDP_FLAGS_DRV_MODE | XDP_FLAGS_UPDATE_IF_NOEXIST),
+        LinkXdp::Flags(XdpFlags::DrvMode | XdpFlags::UpdateIfNoExist),
     ];
     let ack = set_xdp(&socket, ifindex, attach)?;
-    if ack.code.is_some() {
-        return Ok(text_of(&ack));
+    if !ack.is_ack() {
+        return Ok(ack.extended_ack_message().map(str::to_owned));
     }
     // The obstacle has just gone. Without a pinned link, no agent would ever detach the program.
     let detach = vec![
         LinkXdp::Fd(-1),
-        LinkXdp::Flags(XDP_FLAGS_DRV_MODE | XDP_FLAGS_REPLACE),
-        LinkXdp::ExpectedFd(fd.cast_unsigned()),
+        LinkXdp::Flags(XdpFlags::DrvMode | XdpFlags::Replace),
+        LinkXdp::ExpectedFd(fd),
     ];
     let ack = set_xdp(&socket, ifindex, detach)?;
-    if ack.code.is_some() {
+    if !ack.is_ack() {
         bail!(
             "a second attempt has attached the program: remove it with 'ip link set NAME xdp off' ({ack})"
         );
@@ -83,20 +76,12 @@ fn set_xdp(socket: &Socket, ifindex: u32, attributes: Vec<LinkXdp>) -> Result<Er
     link.attributes.push(LinkAttribute::Xdp(attributes));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::SetLink(link));
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    request.emit(&mut bytes)?;
     socket.send(&bytes, 0)?;
     let (response, _) = socket.recv_from_full()?;
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&response)?.payload {
         NetlinkPayload::Error(ack) => Ok(ack),
         _ => bail!("the kernel's response is not an ACK"),
     }
-}
-
-fn text_of(ack: &ErrorMessage) -> Option<String> {
-    let mut attributes = NlasIterator::new(ack.header.get(HEADER_LEN..)?).map_while(Result::ok);
-    let text = attributes.find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG)?;
-    let text = CStr::from_bytes_until_nul(text.value()).ok()?;
-    Some(text.to_string_lossy().into_owned())
 }

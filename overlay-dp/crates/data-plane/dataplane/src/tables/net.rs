@@ -439,7 +439,7 @@ impl Net {
         self.macs.winners().filter_map(move |(mac, class, entry)| {
             let at_port = matches!(class, Class::Port | Class::Gateway);
             let wanted = local.is_none_or(|local| local == at_port);
-            Some((self.fdb_key(mac), (*entry)?)).filter(|_| wanted)
+            wanted.then_some((self.fdb_key(mac), (*entry)?))
         })
     }
 
@@ -450,7 +450,7 @@ impl Net {
     ) -> impl Iterator<Item = (NeighbourKey, NeighbourEntry)> {
         self.ips.winners().filter_map(move |(ip, class, entry)| {
             let wanted = local.is_none_or(|local| local == (class == Class::Port));
-            Some((self.neighbour_key(ip), *entry)).filter(|_| wanted)
+            wanted.then_some((self.neighbour_key(ip), *entry))
         })
     }
 }

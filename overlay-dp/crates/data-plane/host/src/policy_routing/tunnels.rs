@@ -6,8 +6,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use libc::NETLINK_ROUTE;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, SocketAddr, TokioSocket};
 use tokio::runtime::Handle;
 
@@ -42,9 +42,9 @@ impl RoutingChanges {
         let runtime = Handle::current();
         let opened = netns.run(|| -> io::Result<_> {
             let _entered = runtime.enter();
-            let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+            let socket = TokioSocket::new(NETLINK_ROUTE)?;
             let groups = GROUPS.iter().map(|group| 1 << (group - 1)).sum();
-            socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+            socket.socket_ref().bind(&SocketAddr::new(0, groups))?;
             Ok(RoutingChanges(socket))
         });
         opened?.map_err(|error| Error::kernel("watch a container's routes", error))

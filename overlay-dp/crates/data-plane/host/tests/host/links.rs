@@ -15,6 +15,49 @@ use overlay_host::{
 use crate::support::{BIRTH_MARK, NsExt, OWNER, await_event, drain, ip, namespace};
 
 #[test]
+fn a_link_is_found_by_each_of_its_names() {
+    let h = namespace("h");
+    h.ip("link add v0 type veth peer name v1");
+    h.ip("link property add dev v0 altname enp0s31f6np0-uplink");
+    h.block_on(async || {
+        let host = Netlink::new().unwrap();
+        for name in ["v0", "enp0s31f6np0-uplink"] {
+            assert_eq!(host.link(name).await.unwrap().unwrap().name, "v0");
+        }
+        assert!(host.link("v2").await.unwrap().is_none());
+    });
+}
+
+/// The list takes several datagrams, and the kernel marks it as interrupted if a link comes or goes between two.
+#[test]
+fn links_are_listed_while_others_come_and_go() {
+    const PAIRS: usize = 40;
+    let h = namespace("h");
+    for pair in 0..PAIRS {
+        h.ip(&format!("link add s{pair}a type veth peer name s{pair}b"));
+    }
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for _ in 0..20 {
+                h.ip("link add v0 type veth peer name v1");
+                h.ip("link del v0");
+            }
+        });
+        h.block_on(async || {
+            let host = Netlink::new().unwrap();
+            while !changes.is_finished() {
+                let links = host.links().await.unwrap();
+                let staying = links.iter().filter(|link| link.name.starts_with('s'));
+                assert_eq!(
+                    staying.filter(|link| link.kind == "veth").count(),
+                    2 * PAIRS
+                );
+            }
+        });
+    });
+}
+
+#[test]
 fn the_punt_pair_is_made_once() {
     let h = namespace("h");
     h.block_on(async || {

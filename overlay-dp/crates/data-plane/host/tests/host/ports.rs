@@ -210,8 +210,8 @@ fn publish_exclusively(h: &TempNs, c: &TempNs) {
             ifname: "eth0",
             addrs: &addrs,
             gateways: &gateways,
-            tcp_ports: &[53..=53],
-            udp_ports: &[53..=53],
+            tcp_ports: std::slice::from_ref(&(53..=53)),
+            udp_ports: std::slice::from_ref(&(53..=53)),
         };
         let rules = || [c.json("rule"), c.json("-6 rule")];
         host.route_answers(&published).await.unwrap();

@@ -10,19 +10,18 @@ use anyhow::{Result, anyhow};
 use overlay_common::capture::{Decision, Place};
 use overlay_common::counters::DropReason;
 use overlay_common::punt::Reason;
-use pcap_file::pcapng::PcapNgWriter;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::{
-    InterfaceDescriptionBlock, InterfaceDescriptionOption,
+    InterfaceDescriptionBlock, InterfaceDescriptionOption, InterfaceTsResolution,
 };
+use pcap_file::pcapng::blocks::opt_common::CommonOption::Comment;
 use pcap_file::pcapng::blocks::section_header::{SectionHeaderBlock, SectionHeaderOption};
-use pcap_file::{DataLink, Endianness, PcapError};
+use pcap_file::pcapng::{PcapNgWriteError, PcapNgWriter};
+use pcap_file::{DataLink, Endianness};
 
 use super::record::Interface;
 use super::tap::CapturedFrame;
 
-/// `if_tsresol`: units of 10^-9 s.
-const NANOSECONDS: u8 = 9;
 /// `epb_flags`: a packet's direction, as the interface sees it.
 const INBOUND: u32 = 1;
 const OUTBOUND: u32 = 2;
@@ -45,7 +44,7 @@ impl<W: Write> PcapngFile<W> {
         let section = SectionHeaderBlock {
             endianness: Endianness::native(),
             options: vec![
-                SectionHeaderOption::Comment(Cow::Owned(format!("captured on {host}"))),
+                SectionHeaderOption::Common(Comment(format!("captured on {host}").into())),
                 SectionHeaderOption::UserApplication(Cow::Borrowed(application)),
             ],
             ..SectionHeaderBlock::default()
@@ -77,7 +76,8 @@ impl<W: Write> PcapngFile<W> {
         };
         let mut options = vec![EnhancedPacketOption::Flags(way)];
         let comment = comment(copy);
-        options.extend(comment.map(|comment| EnhancedPacketOption::Comment(Cow::Owned(comment))));
+        options
+            .extend(comment.map(|comment| EnhancedPacketOption::Common(Comment(comment.into()))));
         let kept = copy.bytes.len().min(usize::try_from(self.snap)?);
         let packet = EnhancedPacketBlock {
             interface_id,
@@ -107,7 +107,7 @@ impl<W: Write> PcapngFile<W> {
         let name = known.map_or_else(|| format!("ifindex-{ifindex}"), |i| i.name.clone());
         let mut options = vec![
             InterfaceDescriptionOption::IfName(Cow::Owned(name)),
-            InterfaceDescriptionOption::IfTsResol(NANOSECONDS),
+            InterfaceDescriptionOption::IfTsResol(InterfaceTsResolution::NANO),
         ];
         if let Some(known) = known {
             let description = Cow::Owned(known.description.clone());
@@ -151,9 +151,9 @@ fn comment(copy: &CapturedFrame) -> Option<String> {
     (!said.is_empty()).then(|| said.join("; "))
 }
 
-fn plain(error: PcapError) -> anyhow::Error {
+fn plain(error: PcapNgWriteError) -> anyhow::Error {
     match error {
-        PcapError::IoError(error) => anyhow!(error),
+        PcapNgWriteError::Io(error) => anyhow!(error),
         other => anyhow!("can't write the capture: {other}"),
     }
 }

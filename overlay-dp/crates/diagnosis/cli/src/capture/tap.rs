@@ -58,7 +58,9 @@ fn now_ns() -> u64 {
 /// The open tap.
 pub struct Tap {
     maps: PathBuf,
-    buffers: Vec<PerfEventArrayBuffer<MapData>>,
+    buffers: Vec<PerfEventArrayBuffer>,
+    /// The kernel removes the buffers from the map when this descriptor of it is closed.
+    _captured: PerfEventArray<MapData>,
     to_wall: Duration,
     _lock: OwnedFd,
 }
@@ -85,13 +87,16 @@ impl Tap {
         })?;
         let mut buffers = Vec::with_capacity(cpus.len());
         for cpu in cpus {
-            let opened = captured.open(cpu, Some(PAGES));
-            buffers.push(opened.context("the kernel gives no buffer to capture to")?);
+            let buffer = PerfEventArrayBuffer::open(cpu, PAGES)
+                .context("the kernel gives no buffer to capture to")?;
+            captured.set(cpu, &buffer)?;
+            buffers.push(buffer);
         }
         let wall = SystemTime::now().duration_since(UNIX_EPOCH);
         Ok(Tap {
             maps,
             buffers,
+            _captured: captured,
             to_wall: wall
                 .unwrap_or_default()
                 .saturating_sub(Duration::from_nanos(now_ns())),
@@ -108,7 +113,7 @@ impl Tap {
         let mut map = Array::try_from(Map::Array(map))?;
         let mut renew = move |map: &mut Array<MapData, Control>| {
             control.until_ns = now_ns().saturating_add(HOLD.as_nanos() as u64);
-            map.set(0, control, 0)
+            map.set(0, &control, 0)
         };
         renew(&mut map)?;
         let (end, ended) = mpsc::channel();
@@ -118,7 +123,7 @@ impl Tap {
                 renew(&mut map)?;
             }
             // If this fails, copying ends at the deadline.
-            let _ = map.set(0, Control::default(), 0);
+            let _ = map.set(0, &Control::default(), 0);
             Ok(())
         })?;
         Ok(Copying {

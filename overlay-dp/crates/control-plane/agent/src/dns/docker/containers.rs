@@ -266,7 +266,7 @@ impl Proxy {
 
     async fn by_udp(self: Arc<Self>, questions: Arc<UdpSocket>, answers: Arc<OwnedFd>) {
         let (mut buffer, mut drops) = (vec![0; sockets::LONGEST], 0_u32);
-        for number in 1_u64.. {
+        for number in 1..u64::MAX {
             if number.is_multiple_of(QUERIES_PER_TURN) {
                 yield_now().await;
             }

@@ -385,7 +385,7 @@ impl Audit {
         // Servers such as FTP's choose from their range, so the next client may get another port.
         let is_published = direction == PolicyDirection::Ingress && peers == [Selector::Outside];
         let range = published_range(it, protocol, port).filter(|_| is_published);
-        let ports = Some(range.unwrap_or(PortRange::one(port))).filter(|_| port != 0);
+        let ports = (port != 0).then(|| range.unwrap_or(PortRange::one(port)));
         let (protocol, ports) = match protocol {
             PROTO_TCP => (Some(PolicyProtocol::Tcp), ports),
             PROTO_UDP => (Some(PolicyProtocol::Udp), ports),

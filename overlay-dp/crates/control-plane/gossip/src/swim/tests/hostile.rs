@@ -14,10 +14,10 @@ fn lie(world: &World, to: usize, message: Message, updates: &[Member]) -> Bytes 
         message,
     };
     // Unlike `Packet::encode`, this adds updates to any message.
-    let mut packet = postcard::to_allocvec(&header).unwrap();
+    let mut packet = postcard::to_vec(&header).unwrap();
     packet.extend((updates.len() as u16).to_be_bytes());
     for member in updates {
-        packet.extend(postcard::to_allocvec(member).unwrap());
+        packet.extend(postcard::to_vec(member).unwrap());
     }
     packet.into()
 }

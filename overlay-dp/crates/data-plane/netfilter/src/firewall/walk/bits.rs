@@ -173,6 +173,7 @@ mod tests {
             Some(vec![0..=6, 259..=0xffff_ffff])
         );
         assert_eq!(logic.ranges(client[31], 32, 16), None);
-        assert_eq!(logic.ranges(ALWAYS, 128, 1), Some(vec![0..=u128::MAX]));
+        let all = 0..=u128::MAX;
+        assert_eq!(logic.ranges(ALWAYS, 128, 1), Some(vec![all]));
     }
 }
