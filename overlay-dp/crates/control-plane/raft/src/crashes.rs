@@ -3,6 +3,7 @@
 //! `PROPTEST_RNG_SEED` chooses what happens, and `OVERLAY_DP_CRASHES` how often.
 
 mod disk;
+mod lease;
 mod lost;
 mod managers;
 mod store;

@@ -1,15 +1,18 @@
-//! When a manager may stand for election. openraft decides that by timeouts for a LAN, and gets
-//! here how much longer managers wait that are far apart: the leader's messages take longer to
-//! repeat, and so do votes. The same goes for managers that [lag](crate::lag). Others wait no longer.
+//! When a manager stands for election. openraft's own timer is off, because its timeout is also the
+//! leader's lease. Beyond the timeouts for a LAN, managers that are far apart wait longer: the
+//! leader's messages take longer to repeat, and so do votes. The same goes for managers that
+//! [lag](crate::lag). Others wait no longer.
 //! After the wait, a manager must also win a [pre-vote](crate::pre_vote).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep_until};
 
 use crate::pre_vote::PreVote;
 use crate::raft::Core;
+use crate::timings::Timings;
 use crate::types::{Metrics, Vote};
 
 /// Round trips without a word from the leader, until the first manager may stand for election. Two
@@ -21,8 +24,7 @@ const ELECTION: f64 = 2.0;
 const SPREAD: f64 = 4.0;
 
 impl Core {
-    /// Keeps track of how far away the other members are, and of whether this manager may stand for
-    /// election.
+    /// Keeps track of how far away the other members are, and stands for election when that is due.
     pub async fn run_election_timer(self: Arc<Self>) {
         let mut patience = ElectionTimer::new(self.metrics().vote, Instant::now());
         let mut pre_vote: Option<PreVote> = None;
@@ -36,21 +38,26 @@ impl Core {
             let heard = self.heard.lock().map(|(when, _)| when);
             let (now, random) = (Instant::now(), rand::random());
             let over = patience.is_over(metrics.vote, heard, farthest, now, random);
-            // Elections are off while the leader is heard from. So after this process has stalled,
-            // openraft can't start one before the stall has been recorded as lag.
+            // The pre-vote begins before the timeout is over, so that it delays no election. After this
+            // process has stalled, neither begins before the stall has been recorded as lag.
             let silent = heard.is_none_or(|heard| now >= heard + self.timings.election.0);
             pre_vote.take_if(|pre_vote| pre_vote.is_outdated(&metrics, heard));
             let is_due = over && silent && self.may_stand(&metrics);
             let start = || PreVote::start(&self, &metrics, heard);
             let elect = is_due && pre_vote.get_or_insert_with(start).poll_majority();
-            self.raft.runtime_config().elect(elect);
+            // A single voter need not wait for an election timeout.
+            if elect
+                && (self.is_sole_voter(&metrics) || now >= patience.deadline(heard, &self.timings))
+            {
+                self.stand(metrics.vote).await;
+            }
             if metrics.running_state.is_err() {
                 return;
             }
             if is_sole_leader(&metrics) {
                 let mut changes = self.raft.metrics();
                 if changes
-                    .wait_for(|metrics| !is_sole_leader(metrics))
+                    .wait_until(|metrics| !is_sole_leader(metrics))
                     .await
                     .is_err()
                 {
@@ -62,6 +69,16 @@ impl Core {
             sleep_until(due).await;
             self.peers.lag.record(due.elapsed(), Instant::now());
         }
+    }
+
+    /// Starts an election. Waits until `vote` is replaced on disk, or a slow disk would cause another one.
+    async fn stand(&self, vote: Vote) {
+        // These fail if Raft has stopped, and then `status` says so.
+        let _ = self.raft.trigger().elect(false).await;
+        let wait = self.raft.wait(Some(self.timings.propose));
+        let _ = wait
+            .metrics(|metrics| metrics.vote != vote, "a new vote")
+            .await;
     }
 
     /// Whether this manager is a voter that may lead, and doesn't lead yet.
@@ -85,6 +102,8 @@ struct ElectionTimer {
     since: Instant,
     /// Round trips to wait from then on, or since the leader was heard from.
     trips: f64,
+    /// Where the election timeout lies between its minimum and maximum, from 0 to 1.
+    jitter: f64,
 }
 
 impl ElectionTimer {
@@ -94,6 +113,7 @@ impl ElectionTimer {
             vote,
             since: now,
             trips: SILENCE,
+            jitter: rand::random(),
         }
     }
 
@@ -112,9 +132,25 @@ impl ElectionTimer {
             self.vote = vote;
             self.since = now;
             self.trips = trips + SPREAD * random;
+            self.jitter = random;
         }
-        let since = heard.map_or(self.since, |heard| heard.max(self.since));
-        now >= since + round_trip.mul_f64(self.trips)
+        now >= self.start(heard) + round_trip.mul_f64(self.trips)
+    }
+
+    /// When the election timeout for a LAN is over. It begins after a leader's lease, during which the
+    /// others refuse votes.
+    fn deadline(&self, heard: Option<Instant>, timings: &Timings) -> Instant {
+        let (min, max) = timings.election;
+        let lease = if self.vote.committed {
+            max
+        } else {
+            Duration::ZERO
+        };
+        self.start(heard) + lease + min + (max - min).mul_f64(self.jitter)
+    }
+
+    fn start(&self, heard: Option<Instant>) -> Instant {
+        heard.map_or(self.since, |heard| heard.max(self.since))
     }
 }
 
@@ -146,6 +182,19 @@ mod tests {
         assert_eq!(waits(MS / 4, 1.0), [3 * MS, 2 * MS]);
         assert_eq!(waits(250 * MS, 0.0), [1500 * MS, 500 * MS]);
         assert_eq!(waits(250 * MS, 1.0), [2500 * MS, 1500 * MS]);
+    }
+
+    #[test]
+    fn the_timeout_for_a_lan_follows_the_lease() {
+        let start = Instant::now();
+        let timeout = |vote, random| {
+            let mut timer = ElectionTimer::new(Vote::new(0, 1), start);
+            timer.is_over(vote, None, MS, start, random);
+            timer.deadline(None, &Timings::default()) - start
+        };
+        assert_eq!(timeout(Vote::new_committed(1, 2), 0.0), 800 * MS);
+        assert_eq!(timeout(Vote::new_committed(1, 2), 1.0), 1000 * MS);
+        assert_eq!(timeout(Vote::new(1, 2), 0.0), 300 * MS);
     }
 
     #[test]

@@ -4,12 +4,12 @@
 //! snapshots, two logs have other entries at the same index. openraft takes every committed index
 //! for a match, and would apply the rest of one log on top of the other.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::MutexGuard;
 
 use crate::raft::Core;
 use crate::types::{LogId, Types, Vote};
-use crate::wire::Fault;
+use crate::wire::{AppendEntriesResponse, Fault};
 
 /// The last leader that was refused. Its heartbeats are refused as well, or it would stay in office
 /// without ever committing an entry.
@@ -21,12 +21,16 @@ impl Core {
     pub async fn append(
         &self,
         append: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<u64>, Fault> {
+    ) -> Result<AppendEntriesResponse, Fault> {
         let entries = append.entries.iter().map(|entry| entry.log_id);
         let ids: Vec<LogId> = append.prev_log_id.into_iter().chain(entries).collect();
         let _turn = self.admit(append.vote, &ids).await?;
         let response = self.raft.append_entries(append).await;
-        response.map_err(|_| Fault::Stopped)
+        Ok(match response.map_err(|_| Fault::Stopped)? {
+            Ok(_) => AppendEntriesResponse::Success,
+            Err(AppendError::Conflict { .. }) => AppendEntriesResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
+        })
     }
 
     /// Checks a message of the leader `vote`, whose log has the entries `ids`. No other leader's
@@ -42,7 +46,7 @@ impl Core {
                 leader_commit: None,
             };
             let heard = self.raft.append_entries(heartbeat).await;
-            heard.map_err(|_| Fault::Stopped)?;
+            let _ = heard.map_err(|_| Fault::Stopped)?;
             self.check(&mut refused, vote, ids).await?;
         }
         Ok(refused)
@@ -55,7 +59,7 @@ impl Core {
         }
         let state = self
             .raft
-            .with_raft_state(|state| (*state.vote_ref(), state.committed));
+            .with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));
         let (own, committed) = state.await.map_err(|_| Fault::Stopped)?;
         let is_other = committed.is_some_and(|last| ids.iter().any(|id| contradicts(*id, last)));
         // An earlier leader may well have other entries. Raft tells it to step down.

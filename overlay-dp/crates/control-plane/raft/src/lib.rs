@@ -15,6 +15,8 @@ mod election;
 mod error;
 mod file;
 mod format;
+#[cfg(test)]
+mod frozen;
 #[doc(hidden)]
 pub mod fuzzing;
 mod history;
@@ -28,7 +30,6 @@ mod pre_vote;
 mod propose;
 mod quorum;
 mod raft;
-mod runtime;
 mod seal;
 mod serve;
 mod timings;

@@ -6,39 +6,23 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    EntryPayload, LogState, OptionalSend, RaftLogReader, StorageHelper, StorageIOError,
-};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use overlay_core::format::{EncodeError, pack, unpack};
 
 use crate::file::{FileError, RaftFile, Row};
-use crate::machine::Machine;
-use crate::types::{Entry, LogId, StorageError, Types, Vote};
+use crate::types::{Entry, LogId, Types, Vote};
 use crate::wire::MAX_BATCH;
 
 /// Also serves as the log's reader, on the same file.
 #[derive(Clone)]
 pub(crate) struct Log {
     file: Arc<RaftFile>,
-    /// This manager's id, if it must not resume its leadership.
-    resigned: Option<u64>,
 }
 
 impl Log {
     pub fn new(file: Arc<RaftFile>) -> Log {
-        Log {
-            file,
-            resigned: None,
-        }
-    }
-
-    /// Makes a restarted leader stand for election again, unless it is the only voter. Its file may be an
-    /// old copy, and in its former term it would then write other entries under the ids of committed ones.
-    pub async fn resign(&mut self, me: u64, machine: &mut Machine) {
-        let stored = StorageHelper::new(self, machine).get_membership().await;
-        let is_alone = stored.is_ok_and(|stored| stored.effective().voter_ids().eq([me]));
-        self.resigned = (!is_alone).then_some(me);
+        Log { file }
     }
 }
 
@@ -46,29 +30,29 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.read(range, usize::MAX).map_err(unreadable)?)
+    ) -> io::Result<Vec<Entry>> {
+        self.read(range, usize::MAX).map_err(wrap)
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(self.read(start..end, MAX_BATCH).map_err(unreadable)?)
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start..end, MAX_BATCH).map_err(wrap)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.file.vote().map_err(wrap)
     }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let state = || {
             let purged = self.file.purged()?;
             let last = self.file.last()?.map(|body| decode(&body)).transpose()?;
             Ok((purged, last.map(|entry| entry.log_id)))
         };
-        let (purged, last) = state().map_err(unreadable)?;
+        let (purged, last) = state().map_err(wrap)?;
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: last.or(purged),
@@ -79,65 +63,47 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
-        let saved = blocking(&self.file, move |file| file.set_vote(&vote)).await;
-        Ok(saved.map_err(|error| StorageIOError::write_vote(&error))?)
+        blocking(&self.file, move |file| file.set_vote(&vote)).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote = self.file.vote();
-        let vote = vote.map_err(|error| StorageIOError::read_vote(&wrap(error)))?;
-        Ok(vote.map(|vote| Vote {
-            committed: vote.committed && self.resigned != Some(vote.leader_id.node_id),
-            ..vote
-        }))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let saved = committed.map_or(Ok(()), |last| self.file.set_committed(&last));
-        Ok(saved.map_err(|error| StorageIOError::write(&wrap(error)))?)
+        saved.map_err(wrap)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let committed = self.file.committed();
-        Ok(committed.map_err(|error| StorageIOError::read(&wrap(error)))?)
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        self.file.committed().map_err(wrap)
     }
 
-    async fn append<I>(&mut self, entries: I, done: LogFlushed<Types>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, done: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut rows = Vec::new();
         for entry in entries {
-            rows.push(row(&entry).map_err(|error| StorageIOError::write_logs(&error))?);
+            rows.push(row(&entry).map_err(io::Error::other)?);
             self.file.audit.keep(&entry);
             if let EntryPayload::Normal(proposal) = &entry.payload {
                 // Set before the write, because a crash in between leaves the outcome open.
                 proposal.logged.set();
             }
         }
-        match blocking(&self.file, move |file| file.append(&rows)).await {
-            Ok(()) => done.log_io_completed(Ok(())),
-            Err(error) => {
-                let returned = StorageIOError::write_logs(&error);
-                done.log_io_completed(Err(error));
-                return Err(returned.into());
-            }
-        }
+        // An error stops Raft, so the callback need not report it too.
+        blocking(&self.file, move |file| file.append(&rows)).await?;
+        done.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, first: LogId) -> Result<(), StorageError> {
-        let done = blocking(&self.file, move |file| file.truncate(first.index)).await;
-        Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        blocking(&self.file, move |file| file.truncate(last.next_index())).await
     }
 
-    async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, last: LogId) -> io::Result<()> {
         self.file.audit.purge(last.index);
-        let done = blocking(&self.file, move |file| file.purge(&last)).await;
-        Ok(done.map_err(|error| StorageIOError::write_logs(&error))?)
+        blocking(&self.file, move |file| file.purge(&last)).await
     }
 }
 
@@ -157,10 +123,6 @@ pub(crate) async fn blocking(
     let file = file.clone();
     let done = tokio::task::spawn_blocking(move || write(&file)).await;
     done.map_err(io::Error::other)?.map_err(wrap)
-}
-
-fn unreadable(error: FileError) -> StorageIOError<u64> {
-    StorageIOError::read_logs(&wrap(error))
 }
 
 pub(crate) fn wrap(error: FileError) -> io::Error {

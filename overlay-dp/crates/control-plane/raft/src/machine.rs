@@ -1,19 +1,22 @@
 //! The state machine for openraft: [`StateMachine`] in memory, with its snapshots in the file.
 
+use std::io;
 use std::sync::Arc;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use overlay_core::cluster_state::{StateMachine, Version};
 use overlay_core::format::{self, pack};
 use parking_lot::RwLock;
+use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 
-use crate::file::{FileError, RaftFile, encode};
+use crate::file::{RaftFile, encode};
 use crate::log::{blocking, wrap};
 use crate::outcomes::Outcomes;
 use crate::types::{
-    Entry, LogId, Outcome, Snapshot, SnapshotMeta, StorageError, StoredMembership, Types,
+    Entry, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
 };
 
 /// What has been applied. Only openraft's worker writes to it, through [`Machine`].
@@ -54,19 +57,6 @@ impl Machine {
         self.version.subscribe()
     }
 
-    /// Writes to the file, for which the runtime's threads have no time.
-    #[expect(
-        clippy::result_large_err,
-        reason = "openraft's traits return this error"
-    )]
-    async fn store(
-        &self,
-        write: impl FnOnce(&RaftFile) -> Result<(), FileError> + Send + 'static,
-    ) -> Result<(), StorageError> {
-        let stored = blocking(&self.file, write).await;
-        Ok(stored.map_err(|error| StorageIOError::write_snapshot(None, &error))?)
-    }
-
     fn announce(&self) {
         let Some(version) = self.applied.read().version() else {
             return;
@@ -77,99 +67,88 @@ impl Machine {
 }
 
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Machine;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.applied.read();
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut outcomes = Vec::new();
+        let entries: Vec<_> = entries.try_collect().await?;
+        let mut responses = Vec::new();
         {
             let mut applied = self.applied.write();
-            for entry in entries {
-                let id = entry.log_id;
-                let outcome = applied.apply(entry).ok_or_else(|| {
-                    let problem = AnyError::error("a command before the first state");
-                    StorageIOError::apply(id, problem)
-                })?;
-                outcomes.push(outcome);
+            for (entry, responder) in entries {
+                let outcome = applied
+                    .apply(entry)
+                    .ok_or_else(|| io::Error::other("a command before the first state"))?;
+                responses.extend(responder.map(|responder| (responder, outcome)));
             }
         }
+        // A proposer must find its version announced when it gets the response.
         self.announce();
-        Ok(outcomes)
+        for (responder, outcome) in responses {
+            responder.send(outcome);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Machine {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Vec<u8>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Vec<u8>>,
-    ) -> Result<(), StorageError> {
-        let machine = decode_machine(&snapshot).ok_or_else(|| {
-            let problem = AnyError::error("a snapshot that can't be read");
-            StorageIOError::read_snapshot(Some(meta.signature()), problem)
-        })?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
+        let machine = decode_machine(&snapshot)
+            .ok_or_else(|| io::Error::other("a snapshot that can't be read"))?;
         let (format, bytes) = (format::needed(&machine), join(meta, &snapshot));
-        let last = meta.last_log_id.unwrap_or_default();
-        self.store(move |file| file.install(last, format, &bytes))
-            .await?;
+        let last = meta.last_log_id.unwrap_or(log_id(0, 0, 0));
+        blocking(&self.file, move |file| file.install(last, format, &bytes)).await?;
         *self.applied.write() = Applied::of_snapshot(meta, machine);
         self.announce();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let bytes = self.file.snapshot();
-        let bytes = bytes.map_err(|error| StorageIOError::read_snapshot(None, &wrap(error)))?;
-        let Some(bytes) = bytes else {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let Some(bytes) = self.file.snapshot().map_err(wrap)? else {
             return Ok(None);
         };
-        let (meta, data) = split(&bytes).ok_or_else(|| {
-            let problem = AnyError::error("it can't be read");
-            StorageIOError::read_snapshot(None, problem)
-        })?;
+        let (meta, data) = split(&bytes).ok_or_else(|| io::Error::other("it can't be read"))?;
         Ok(Some(Snapshot {
             meta,
-            snapshot: Box::new(data.to_vec()),
+            snapshot: data.to_vec(),
         }))
     }
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, packed) = {
             let applied = self.applied.read();
             let Some(machine) = &applied.machine else {
-                let problem = AnyError::error("there is no state yet");
-                return Err(StorageIOError::read_state_machine(problem).into());
+                return Err(io::Error::other("there is no state yet"));
             };
             (
                 meta(applied.last, applied.membership.clone()),
                 pack(machine),
             )
         };
-        let (format, data) =
-            packed.map_err(|error| StorageIOError::write_snapshot(None, &error))?;
+        let (format, data) = packed.map_err(io::Error::other)?;
         let bytes = join(&meta, &data);
-        let last = meta.last_log_id.unwrap_or_default();
-        self.store(move |file| file.set_snapshot(last, format, &bytes))
-            .await?;
+        let last = meta.last_log_id.unwrap_or(log_id(0, 0, 0));
+        blocking(&self.file, move |file| {
+            file.set_snapshot(last, format, &bytes)
+        })
+        .await?;
         Ok(Snapshot {
             meta,
-            snapshot: Box::new(data),
+            snapshot: data,
         })
     }
 }
@@ -221,18 +200,35 @@ impl Applied {
     }
 }
 
-/// A snapshot's metadata. The id differs between snapshots of different log positions.
+/// A snapshot's metadata.
 pub(crate) fn meta(last: Option<LogId>, membership: StoredMembership) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: last,
         last_membership: membership,
-        snapshot_id: last.map_or_else(String::new, |id| id.to_string()),
     }
+}
+
+/// Encodes a snapshot's metadata with the id that is part of our formats. openraft would leave the id
+/// empty, and ignores it when it decodes.
+pub(crate) fn serialize_meta<S: Serializer>(
+    meta: &SnapshotMeta,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let id = meta.last_log_id.map_or_else(String::new, |id| {
+        format!(
+            "T{}-N{}-{}",
+            id.leader_id.term, id.leader_id.node_id, id.index
+        )
+    });
+    (meta.last_log_id, &meta.last_membership, id).serialize(serializer)
 }
 
 /// A snapshot as stored in the file.
 pub(crate) fn join(meta: &SnapshotMeta, data: &[u8]) -> Vec<u8> {
-    [encode(meta).as_slice(), data].concat()
+    #[derive(Serialize)]
+    struct Meta<'a>(#[serde(serialize_with = "serialize_meta")] &'a SnapshotMeta);
+
+    [encode(&Meta(meta)).as_slice(), data].concat()
 }
 
 /// What [`join`] was given.

@@ -7,14 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError,
-};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteResponse,
 };
-use openraft::{RaftNetwork, RaftNetworkFactory};
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use overlay_core::format::{EncodeError, Format};
 use overlay_core::model::HostId;
 use parking_lot::{Mutex, RwLock};
@@ -26,7 +24,10 @@ use crate::machine::Applied;
 use crate::pre_vote::is_pre_vote;
 use crate::timings::Timings;
 use crate::types::{Snapshot, StoreId, Types, Vote};
-use crate::wire::{Envelope, Fault, PIECE, Request, Response, decode_response, encode_request};
+use crate::wire::{
+    AppendEntriesResponse, Envelope, Fault, PIECE, Request, Response, VoteRequest, decode_response,
+    encode_request,
+};
 
 /// Carries requests to other managers. Only a receiver that has proved to be `to` may answer.
 pub trait Transport: Send + Sync + 'static {
@@ -63,8 +64,9 @@ pub(crate) struct Peers {
     pub replaced: Mutex<BTreeMap<u64, StoreId>>,
     /// When each manager last gave an answer other than a refusal.
     pub answered: Mutex<BTreeMap<u64, Instant>>,
-    /// How many calls in a row to each manager have timed out.
-    timeouts: Mutex<BTreeMap<u64, u32>>,
+    /// How many calls in a row to each manager have timed out, with log entries and without. Heartbeats
+    /// are sent alongside entries, and must not reset the backoff of a batch that needs more time.
+    timeouts: Mutex<BTreeMap<(u64, bool), u32>>,
     pub lag: Lag,
 }
 
@@ -117,19 +119,21 @@ impl<T: Transport> Sender<T> {
         };
         let encode = |format| encode_request(format, &envelope, request, tail);
         let answer = self.transport.call(HostId(to), encode);
-        let timeouts = self.peers.timeouts.lock().get(&to).copied().unwrap_or(0);
+        let has_entries = matches!(request, Request::Append(append) if !append.entries.is_empty());
+        let key = (to, has_entries);
+        let timeouts = self.peers.timeouts.lock().get(&key).copied().unwrap_or(0);
         let limit = self.timings.answer(request, self.round_trip(to), timeouts);
         let sent = Instant::now();
         let Ok(answer) = tokio::time::timeout(limit, answer).await else {
             let timeouts = timeouts.saturating_add(1);
-            self.peers.timeouts.lock().insert(to, timeouts);
+            self.peers.timeouts.lock().insert(key, timeouts);
             return Err(CallError::Timeout);
         };
         // A pre-vote often includes a handshake, which as lag would postpone the election that is due.
         // It keeps the backoff instead, so that a slow voter has as much time for the real vote.
         let adapts_timeouts = !is_pre_vote(request);
         if adapts_timeouts {
-            self.peers.timeouts.lock().remove(&to);
+            self.peers.timeouts.lock().remove(&key);
         }
         let answer = answer?;
         // Other requests take longer by their nature.
@@ -173,13 +177,13 @@ pub(crate) struct Peer<T> {
     store: StoreId,
 }
 
-type RpcError = RPCError<u64, StoreId, RaftError<u64>>;
+type RpcError = RPCError<Types>;
 
 fn unreachable(error: &CallError) -> RpcError {
     match error {
         // openraft may try again at once.
         CallError::Timeout => RPCError::Network(NetworkError::new(error)),
-        _ => RPCError::Unreachable(openraft::error::Unreachable::new(error)),
+        _ => RPCError::Unreachable(openraft::errors::Unreachable::new(error)),
     }
 }
 
@@ -217,22 +221,30 @@ impl<T: Transport> Peer<T> {
     }
 }
 
-impl<T: Transport> RaftNetwork<Types> for Peer<T> {
+/// openraft's time limits suit a LAN, and are ignored: [`Sender`] knows how far away each manager is,
+/// so it gives up instead.
+impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        use AppendEntriesResponse::{Conflict, HigherVote, PartialSuccess};
-        let (vote, prev) = (rpc.vote, rpc.prev_log_id);
+    ) -> Result<AppendResult<Types>, RpcError> {
+        use AppendEntriesResponse::{Conflict, HigherVote, PartialSuccess, Success};
+        let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, rpc.last_log_id());
         let mismatch = || unreachable(&CallError::Mismatch);
         match self.call(&Request::Append(rpc), &[]).await {
-            // openraft asserts that this and the next case don't happen.
+            // openraft asserts that a higher vote is higher, and that a conflict names an entry.
             Ok(Response::Append(HigherVote(theirs))) if theirs <= vote => Err(mismatch()),
-            Ok(Response::Append(Conflict)) if prev.is_none() => Err(mismatch()),
+            Ok(Response::Append(Conflict)) => {
+                let log_id = prev.ok_or_else(mismatch)?;
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            Ok(Response::Append(HigherVote(theirs))) => Ok(Err(AppendError::HigherVote(theirs))),
             // Our managers accept a message as a whole or not at all.
             Ok(Response::Append(PartialSuccess(_))) => Err(mismatch()),
-            Ok(Response::Append(response)) => Ok(response),
+            Ok(Response::Append(Success)) => Ok(Ok(last)),
             Ok(_) => Err(mismatch()),
             Err(error) => Err(unreachable(&error)),
         }
@@ -240,10 +252,12 @@ impl<T: Transport> RaftNetwork<Types> for Peer<T> {
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: openraft::raft::VoteRequest<Types>,
         _option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RpcError> {
-        match self.call(&Request::Vote(rpc), &[]).await {
+    ) -> Result<VoteResponse<Types>, RpcError> {
+        let (vote, last_log_id) = (rpc.vote, rpc.last_log_id);
+        let request = Request::Vote(VoteRequest { vote, last_log_id });
+        match self.call(&request, &[]).await {
             Ok(Response::Vote(response)) => Ok(response),
             Ok(_) => Err(unreachable(&CallError::Mismatch)),
             Err(error) => Err(unreachable(&error)),
@@ -256,7 +270,7 @@ impl<T: Transport> RaftNetwork<Types> for Peer<T> {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sent = tokio::select! {
             closed = cancel => return Err(closed.into()),
             sent = self.send_snapshot(vote, &snapshot) => sent,
@@ -267,7 +281,8 @@ impl<T: Transport> RaftNetwork<Types> for Peer<T> {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.sender.timings.heartbeat * 2))
+    fn backoff(&self) -> Option<Backoff> {
+        let pause = self.sender.timings.heartbeat * 2;
+        Some(Backoff::new(std::iter::repeat(pause)))
     }
 }

@@ -1,18 +1,19 @@
 //! Pre-vote: a manager only stands for election if a majority responds, hears no leader, and has no
 //! later log.
 //!
-//! openraft has no pre-vote, and its voters don't adopt the term of a candidate whose log is stale.
-//! Such a candidate can't win, but its higher term deposes each leader that contacts it. If its
-//! timeouts are shorter than the others', its term stays ahead and it never receives the log.
+//! openraft's voters don't adopt the term of a candidate whose log is stale. Such a candidate can't
+//! win, but its higher term deposes each leader that contacts it. If its timeouts are shorter than the
+//! others', its term stays ahead and it never receives the log.
 //!
-//! The request is an ordinary vote request for term 0 with an empty log. Managers of all releases
-//! reject it without changing their state, and name their last log entry in the response. A voter that
-//! still hears its leader names an entry of the next term instead, which all releases take for a refusal.
+//! openraft's own pre-vote needs a request that release 0.8.0 doesn't know. Ours is an ordinary vote
+//! request for term 0 with an empty log. Managers of all releases reject it without changing their
+//! state, and name their last log entry in the response. A voter that still hears its leader names an
+//! entry of the next term instead, which all releases take for a refusal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteResponse;
 use overlay_core::model::HostId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::quorum::Quorum;
 use crate::raft::Core;
 use crate::types::{Metrics, StoredMembership, Vote, log_id};
-use crate::wire::{Request, Response};
+use crate::wire::{Request, Response, VoteRequest};
 
 /// No election has this term.
 const TERM: u64 = 0;
@@ -82,7 +83,7 @@ impl Core {
     /// The response to a pre-vote while this manager leads or hears its leader. Otherwise a manager that
     /// has only lost its own link to the leader would depose it.
     pub fn refuse_pre_vote(&self) -> Option<Response> {
-        // openraft refuses real votes for as long, so this delays no election on a LAN.
+        // Real votes are refused for as long, so this delays no election on a LAN.
         let lease = self.timings.election.1 + *self.distance.lock();
         let heard = *self.heard.lock();
         let is_led = heard.is_some_and(|(when, leads)| leads && when.elapsed() < lease);
@@ -96,14 +97,18 @@ impl Core {
 
 /// Returns `voter` once it has responded with a log that is no later than this manager's.
 async fn await_support(core: Arc<Core>, voter: HostId) -> HostId {
-    let request = || VoteRequest::new(Vote::new(TERM, core.me.0), None);
+    let (vote, last_log_id) = (Vote::new(TERM, core.me.0), None);
     loop {
         let retry = sleep(core.timings.election.0);
         let store = core.store_of(voter).unwrap_or_default();
-        let response = core.call.call(voter.0, store, Request::Vote(request()));
+        let request = Request::Vote(VoteRequest { vote, last_log_id });
+        let response = core.call.call(voter.0, store, request);
         // openraft's metrics lack the last entry's term, so this manager gets the same request.
         if let Ok(Response::Vote(theirs)) = response.await
-            && let Ok(own) = core.raft.vote(request()).await
+            && let Ok(own) = core
+                .raft
+                .vote(openraft::raft::VoteRequest::new(vote, last_log_id))
+                .await
             && theirs.last_log_id <= own.last_log_id
         {
             return voter;

@@ -1,6 +1,6 @@
 //! Gets commands agreed on, and makes sure that no request is carried out twice.
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use overlay_core::cluster_state::{Command, Reply, Version};
 use overlay_core::format::{Format, encode};
 use serde::{Deserialize, Serialize};
@@ -112,13 +112,16 @@ impl Core {
                     Outcome::Internal => Err(ProposeError::Unknown),
                 },
                 // It is in the log, or on its way there.
-                Err(_) => Err(ProposeError::Unknown),
+                Err(_) | Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
+                    Err(ProposeError::Unknown)
+                }
                 Ok(Err(_)) if logged.get() => Err(ProposeError::Unknown),
                 Ok(Err(RaftError::Fatal(error))) => Err(ProposeError::Stopped(error.to_string())),
                 // No longer the leader: find out who is.
                 Ok(Err(RaftError::APIError(
                     ClientWriteError::ForwardToLeader(_)
-                    | ClientWriteError::ChangeMembershipError(_),
+                    | ClientWriteError::ChangeMembershipError(_)
+                    | ClientWriteError::PreconditionFailed(_),
                 ))) => {
                     again = true;
                     sleep(self.timings.heartbeat / 4).await;
@@ -149,15 +152,16 @@ impl Core {
 
     /// Waits until everything that is in the leader's log by now has been applied.
     async fn await_log(&self, deadline: Instant) -> Result<(), ProposeError> {
-        // This queues behind earlier proposals, so they are in the log afterwards.
-        let queue = self.raft.with_raft_state(|_| ());
-        let queue = timeout_at(deadline, queue).await;
-        let stopped = |error: &dyn std::fmt::Display| ProposeError::Stopped(error.to_string());
-        queue
+        // This queues behind earlier proposals, so it counts them, even if they aren't in the file yet.
+        let last = self
+            .raft
+            .with_raft_state(|state| state.log_ids.last().copied());
+        let last = timeout_at(deadline, last)
+            .await
             .map_err(|_| ProposeError::NoQuorum)?
-            .map_err(|error| stopped(&error))?;
-        let last = self.file.last_index().map_err(|error| stopped(&error))?;
-        self.await_applied(last, deadline).await
+            .map_err(|error| ProposeError::Stopped(error.to_string()))?;
+        self.await_applied(last.map_or(0, |id| id.index), deadline)
+            .await
     }
 
     pub async fn await_leadership(&self, deadline: Instant) -> Result<(), ProposeError> {

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::ServerState;
-use openraft::error::Fatal;
+use futures_util::FutureExt;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::{Instant as _, LinearizerOption, ReadPolicy, ServerState};
 use overlay_core::cluster_state::{StateMachine, Version};
 use overlay_core::format::pack;
 use overlay_core::model::HostId;
@@ -42,7 +44,7 @@ pub struct Raft {
 pub(crate) struct Core {
     pub me: HostId,
     pub timings: Timings,
-    pub raft: openraft::Raft<Types>,
+    pub raft: openraft::Raft<Types, Machine>,
     pub file: Arc<RaftFile>,
     pub applied: Arc<RwLock<Applied>>,
     pub versions: watch::Receiver<Version>,
@@ -130,7 +132,7 @@ impl Raft {
         let config = timings.config()?;
         let file = Arc::new(file);
         let machine = Machine::load(file.clone());
-        let mut machine = machine.map_err(|problem| OpenError::damaged(&file.path, problem))?;
+        let machine = machine.map_err(|problem| OpenError::damaged(&file.path, problem))?;
         let (applied, versions) = (machine.applied.clone(), machine.versions());
         let sender = Arc::new(Sender {
             me,
@@ -140,10 +142,12 @@ impl Raft {
             timings,
         });
         let peers = sender.peers.clone();
-        let mut log = Log::new(file.clone());
-        log.resign(me.0, &mut machine).await;
+        let log = Log::new(file.clone());
         let raft = openraft::Raft::new(me.0, config, sender.clone(), log, machine).await;
         let raft = raft.map_err(|error| OpenError::Stopped(error.to_string()))?;
+        // The metrics are blank until Raft has run once.
+        let mut metrics = raft.metrics();
+        let _ = metrics.changed().await;
         let core = Arc::new(Core {
             me,
             timings,
@@ -165,7 +169,6 @@ impl Raft {
         tasks.spawn(core.clone().watch_leadership());
         tasks.spawn(core.clone().run_election_timer());
         tasks.spawn(Members::new(core.clone()).run());
-        core.lead_at_once().await;
         Ok(Raft {
             core,
             tasks: Arc::new(Mutex::new(tasks)),
@@ -287,27 +290,19 @@ impl Drop for Raft {
 
 impl Core {
     pub fn metrics(&self) -> Metrics {
-        let receiver = self.raft.metrics();
-        let mut metrics = receiver.borrow().clone();
+        let mut receiver = self.raft.metrics();
+        let mut metrics = receiver.borrow_and_update().clone();
         // After a panic, openraft's last metrics still say that it runs.
-        if receiver.has_changed().is_err() && metrics.running_state.is_ok() {
+        let is_closed = matches!(receiver.changed().now_or_never(), Some(Err(_)));
+        if is_closed && metrics.running_state.is_ok() {
             metrics.running_state = Err(Fatal::Panicked);
         }
         metrics
     }
 
-    /// A single voter need not wait for an election timeout.
-    async fn lead_at_once(&self) {
-        let alone = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
-            let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-            voters == [self.me.0] && self.may_lead(&metrics)
-        };
-        if alone {
-            // This fails if Raft has stopped, and then `status` says so.
-            let _ = self.raft.trigger().elect().await;
-        }
+    /// Whether this manager is a majority by itself.
+    pub fn is_sole_voter(&self, metrics: &Metrics) -> bool {
+        metrics.membership_config.voter_ids().eq([self.me.0])
     }
 
     /// An old snapshot may name this manager as it was before it lost its file, even as the only
@@ -320,7 +315,7 @@ impl Core {
 
     /// Whether this manager leads a majority.
     pub fn leads(&self) -> bool {
-        self.leads_by(&self.raft.metrics().borrow())
+        self.leads_by(&self.raft.metrics().borrow_watched())
     }
 
     pub fn leader(&self) -> Option<HostId> {
@@ -340,11 +335,12 @@ impl Core {
     }
 
     fn leads_by(&self, metrics: &Metrics) -> bool {
-        let window = self.quorum_window().as_millis();
-        let acknowledged = metrics.millis_since_quorum_ack;
+        let window = self.quorum_window();
+        let acknowledged = metrics.last_quorum_acked;
         metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
-            && acknowledged.is_some_and(|millis| u128::from(millis) < window)
+            && (acknowledged.is_some_and(|when| when.elapsed() < window)
+                || self.is_sole_voter(metrics))
     }
 
     pub fn quorum_window(&self) -> Duration {
@@ -388,13 +384,15 @@ impl Core {
 
     /// The same on the leader itself, once a majority has confirmed that it still leads.
     pub async fn own_read_index(&self) -> Option<u64> {
-        let (last, _) = self.raft.get_read_log_id().await.ok()?;
-        Some(last.map_or(0, |id| id.index))
+        let option =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.quorum_window());
+        let linearizer = self.raft.get_read_linearizer(option).await.ok()?;
+        Some(linearizer.read_log_id().index())
     }
 
     pub async fn await_applied(&self, index: u64, deadline: Instant) -> Result<(), ProposeError> {
         let mut metrics = self.raft.metrics();
-        let reached = metrics.wait_for(|m| m.last_applied.is_some_and(|id| id.index >= index));
+        let reached = metrics.wait_until(|m| m.last_applied.is_some_and(|id| id.index >= index));
         match timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ProposeError::Stopped("it was shut down".to_owned())),
@@ -405,7 +403,7 @@ impl Core {
     /// The store of a member. `None` if `host` is no member.
     pub fn store_of(&self, host: HostId) -> Option<StoreId> {
         let metrics = self.raft.metrics();
-        let config = metrics.borrow().membership_config.clone();
+        let config = metrics.borrow_watched().membership_config.clone();
         config.membership().get_node(&host.0).copied()
     }
 
@@ -430,8 +428,7 @@ pub(crate) fn first(me: HostId, machine: &StateMachine, index: u64) -> Result<Se
     let (format, data) = pack(machine).map_err(|error| OpenError::Stopped(error.to_string()))?;
     let store = StoreId(rand::random());
     let last = log_id(1, me.0, index);
-    let voters = BTreeSet::from([me.0]);
-    let membership = Membership::new(vec![voters], BTreeMap::from([(me.0, store)]));
+    let membership = Membership::from(BTreeMap::from([(me.0, store)]));
     let membership = StoredMembership::new(Some(last), membership);
     Ok(Seed {
         store,

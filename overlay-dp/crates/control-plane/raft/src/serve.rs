@@ -1,6 +1,6 @@
 //! Answers other managers' requests.
 
-use openraft::raft::VoteResponse;
+use openraft::raft::{VoteRequest, VoteResponse};
 use overlay_core::cluster_state::StateMachine;
 use overlay_core::model::HostId;
 use tokio::time::Instant;
@@ -68,6 +68,15 @@ impl Core {
                     let refused = VoteResponse::new(metrics.vote, Some(lost), false);
                     return Ok(Response::Vote(refused));
                 }
+                // openraft's lease is far too long for this, see `LEASE` in `timings`. It is waived
+                // for a request that names the current vote.
+                let heard = *self.heard.lock();
+                let is_led =
+                    heard.is_some_and(|(when, _)| when.elapsed() < self.timings.election.1);
+                let ask = VoteRequest {
+                    leadership_transfer_from: (!is_led).then_some(metrics.vote),
+                    ..VoteRequest::new(ask.vote, ask.last_log_id)
+                };
                 let response = self.raft.vote(ask).await.map_err(|_| Fault::Stopped)?;
                 Ok(Response::Vote(response))
             }
@@ -178,7 +187,7 @@ impl Core {
         let _turn = self.admit(vote, meta.last_log_id.as_slice()).await?;
         let snapshot = Snapshot {
             meta,
-            snapshot: Box::new(data),
+            snapshot: data,
         };
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
         let response = response.map_err(|_| Fault::Stopped)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use overlay_core::backoff::Backoff;
 
 use crate::error::OpenError;
@@ -14,6 +14,11 @@ use crate::wire::Request;
 const PATIENCE: u32 = 4;
 /// The longest wait for an answer on a LAN, in maximum election timeouts.
 const MAX_BACKOFF: u32 = 4;
+/// Added to openraft's maximum election timeout, which is also its leader's lease. A leader refuses
+/// commands unless a majority has answered a message sent within the lease, so with a timeout for a
+/// LAN, far or slow managers could never agree on one. This outlasts every [`Timings::quorum_window`].
+/// No read relies on the lease, and this crate times [elections](crate::election) itself.
+const LEASE: Duration = Duration::from_hours(1);
 
 /// How long managers wait for each other if they are close, and how long the log gets. Must be the
 /// same on all of them. Managers that are far apart wait longer, by several
@@ -94,13 +99,23 @@ impl Timings {
             install_snapshot_timeout: millis(self.call(Duration::ZERO)),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.keep,
-            // Turned on once this manager is known to be a member.
+            // The election timer of this crate starts elections.
             enable_elect: false,
+            // A restarted leader must win a pre-vote like any other manager. It never resumes its term: its
+            // file may be an old copy, and it would write other entries under the ids of committed ones.
+            enable_leader_restore: Some(false),
+            // A manager that returns from a snapshot of its disk has lost entries that it had acknowledged.
+            // With this, the leader sends them again. Without it, openraft treats that as a bug.
+            allow_log_reversion: Some(true),
+            // No request hands the leadership over, so a delay would only postpone the election.
+            removed_leader_step_down: StepDownPolicy::After(0),
             ..Config::default()
         };
         let config = config.validate();
-        Ok(Arc::new(
-            config.map_err(|error| OpenError::Timings(error.to_string()))?,
-        ))
+        let config = config.map_err(|error| OpenError::Timings(error.to_string()))?;
+        Ok(Arc::new(Config {
+            election_timeout_max: config.election_timeout_max + millis(LEASE),
+            ..config
+        }))
     }
 }

@@ -4,13 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use openraft::CommittedLeaderId;
+use openraft::type_config::alias::{
+    EntryOf, LeaderIdOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use overlay_core::cluster_state::{Command, Refusal, Reply, Version};
 use overlay_core::format::Hint;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::AuditRecord;
-use crate::runtime::Runtime;
 
 openraft::declare_raft_types!(
     /// All of openraft's types, as this crate uses them.
@@ -19,20 +20,16 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = u64,
         Node = StoreId,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = Vec<u8>,
-        AsyncRuntime = Runtime,
 );
 
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type Entry = openraft::Entry<Types>;
+pub(crate) type LogId = LogIdOf<Types>;
+pub(crate) type Vote = VoteOf<Types>;
+pub(crate) type Entry = EntryOf<Types>;
 pub(crate) type Membership = openraft::Membership<u64, StoreId>;
-pub(crate) type StoredMembership = openraft::StoredMembership<u64, StoreId>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, StoreId>;
-pub(crate) type Snapshot = openraft::Snapshot<Types>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
-pub(crate) type Metrics = openraft::RaftMetrics<u64, StoreId>;
+pub(crate) type StoredMembership = StoredMembershipOf<Types>;
+pub(crate) type SnapshotMeta = SnapshotMetaOf<Types>;
+pub(crate) type Snapshot = SnapshotOf<Types, Vec<u8>>;
+pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 
 /// Identifies a member's store: a random number, made with its file. A manager that lost its file
 /// has forgotten its votes, so it must not be taken for the member that it was. It refuses what is
@@ -76,6 +73,12 @@ impl fmt::Debug for Proposal {
     }
 }
 
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
 /// The result of applying an entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "nearly all entries are commands")]
@@ -88,5 +91,11 @@ pub(crate) enum Outcome {
 
 /// The log's first index is never used, because a log begins with a snapshot of the first state.
 pub(crate) fn log_id(term: u64, leader: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, leader), index)
+    LogId::new(
+        LeaderIdOf::<Types> {
+            term,
+            node_id: leader,
+        },
+        index,
+    )
 }

@@ -4,11 +4,12 @@
 //! of a snapshot. A response has the format of its request.
 
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use overlay_core::format::{EncodeError, Format, decode as decode_record, encode_behind};
 use overlay_core::model::HostId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::machine::serialize_meta;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, StoreId, Types, Vote};
 
 /// Maximum size of a message, in bytes. A transport may refuse longer ones.
@@ -47,10 +48,11 @@ pub(crate) enum Request {
     /// Asks for the receiver's store.
     Hello,
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest),
     /// Followed by the bytes of the snapshot from `offset` on.
     Snapshot {
         vote: Vote,
+        #[serde(serialize_with = "serialize_meta")]
         meta: SnapshotMeta,
         offset: u64,
         total: u64,
@@ -62,8 +64,8 @@ pub(crate) enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
     Hello(StoreId),
-    Append(AppendEntriesResponse<u64>),
-    Vote(VoteResponse<u64>),
+    Append(AppendEntriesResponse),
+    Vote(VoteResponse<Types>),
     /// The receiver's vote, and how many bytes of the snapshot it has.
     Snapshot {
         vote: Vote,
@@ -72,6 +74,24 @@ pub(crate) enum Response {
     /// `None` if the receiver doesn't lead a majority.
     ReadIndex(Option<u64>),
     Refused(Fault),
+}
+
+/// openraft's own request has a further field, for which our formats have no room.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+}
+
+/// A follower's response to entries or a heartbeat. openraft's own result has no encoding.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendEntriesResponse {
+    Success,
+    /// Never sent. It keeps the numbers of the later variants.
+    PartialSuccess(Option<LogId>),
+    /// The follower lacks the entry that precedes the new ones.
+    Conflict,
+    HigherVote(Vote),
 }
 
 /// Why a message was refused.

@@ -95,7 +95,7 @@ impl RaftFile {
 
     /// Has the log end where the snapshot does.
     fn go_back(&self, me: HostId, covered: Option<LogId>, lost: LogId) -> Result<(), FileError> {
-        let vote = self.vote()?.unwrap_or_default();
+        let term = self.vote()?.map_or(0, |vote| vote.leader_id.term);
         self.write(Durability::Immediate, |meta, log| {
             put(meta, COMMITTED, &encode(&lost))?;
             log.retain(|_, _| false)?;
@@ -105,11 +105,7 @@ impl RaftFile {
             };
             // A leader never expects that a log gets shorter. This vote makes the managers elect
             // one anew, who asks first.
-            put(
-                meta,
-                VOTE,
-                &encode(&Vote::new(vote.leader_id.term + 1, me.0)),
-            )?;
+            put(meta, VOTE, &encode(&Vote::new(term + 1, me.0)))?;
             remove_until(meta, log, &covered)
         })
     }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::common::{Cluster, network};
+use overlay_core::cluster_state::Command;
 use overlay_raft::Timings;
 use tokio::time::{Instant, advance, sleep};
 
@@ -68,4 +69,22 @@ async fn a_stall_causes_no_election() {
         keeps_its_leader(&cluster).await;
         assert_eq!(cluster.get(1).status().term, term);
     }
+}
+
+/// The entry needs more than the first timeout. The leader pauses between its attempts because the
+/// manager was unreachable, and meanwhile heartbeats are answered at once.
+#[tokio::test(start_paused = true)]
+async fn a_returning_manager_gets_a_large_entry_over_a_slow_link() {
+    let mut cluster = Cluster::grown(3, Timings::default()).await;
+    cluster.kill(3);
+    let mut command = network("large");
+    if let Command::NetworkCreate { avoid, .. } = &mut command {
+        avoid.resize(1000, "192.0.2.0/24".parse().unwrap());
+    }
+    cluster.propose(command).await;
+    assert!(cluster.net.largest.load(Ordering::Relaxed) > 5000);
+    sleep(SECOND).await;
+    cluster.net.per_kilobyte.store(100_000, Ordering::Relaxed);
+    cluster.open(3).await;
+    cluster.await_equal(&[1, 2, 3]).await;
 }

@@ -59,6 +59,8 @@ pub struct Net {
     pub delay: AtomicU64,
     /// How long a manager takes to get to a request, in microseconds. The round trip doesn't show it.
     pub busy: AtomicU64,
+    /// How long each kilobyte of a request takes, in microseconds. Small requests overtake large ones.
+    pub per_kilobyte: AtomicU64,
     /// Percentage of messages lost.
     pub loss: AtomicU64,
     /// How long a message takes at least, in microseconds. On such links a lost one is repeated, as
@@ -172,7 +174,8 @@ impl Transport for Wire {
             return Err(Unreachable("no connection".to_owned()));
         }
         self.net.pass(self.me, to).await?;
-        let busy = self.net.busy.load(Ordering::Relaxed);
+        let transfer = request.len() as u64 / 1000 * self.net.per_kilobyte.load(Ordering::Relaxed);
+        let busy = self.net.busy.load(Ordering::Relaxed) + transfer;
         if busy > 0 {
             sleep(Duration::from_micros(busy)).await;
         }
