@@ -237,8 +237,9 @@ impl Admission {
 /// again. The argument only tells the compiler that the call reads and writes it.
 #[inline(always)]
 pub fn lent<'s>(scratch: *mut Scratch) -> Option<&'s mut Scratch> {
-    // SAFETY: no instruction. It exposes the pointer.
-    unsafe { asm!("/* {} */", in(reg) scratch, options(nostack)) };
+    // Without an instruction, LLVM would give two source lines the same offset, which the kernel refuses.
+    // SAFETY: a jump to the next instruction, which the verifier removes. It exposes the pointer.
+    unsafe { asm!("goto +0 /* {} */", in(reg) scratch, options(nostack)) };
     own_scratch()
 }
 
