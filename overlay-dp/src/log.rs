@@ -68,7 +68,7 @@ struct LogWriter {
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        let line = text.strip_suffix('\n').unwrap_or(&text);
+        let line = text.trim_suffix('\n');
         let keep: &[char] = if self.colours {
             &['\u{1b}', '\t']
         } else {

@@ -419,9 +419,10 @@ fn ask(ns: &Ns, name: &str) -> Result<Option<Vec<Ipv4Addr>>> {
         };
         ensure!(answer[..2] == query[..2], "an answer to something else");
         let count = usize::from(answer[7]);
-        let records = answer[query.len()..len].chunks_exact(16).take(count);
+        let (records, _) = answer[query.len()..len].as_chunks::<16>();
+        let records = records.iter().take(count);
         // Each: a pointer to the name, type, class, TTL, length, address.
-        let address = |r: &[u8]| Ipv4Addr::new(r[12], r[13], r[14], r[15]);
+        let address = |r: &[u8; 16]| Ipv4Addr::new(r[12], r[13], r[14], r[15]);
         Ok(Some(records.map(address).collect()))
     })
 }

@@ -66,7 +66,7 @@ fn targets() -> Result<Vec<String>> {
     let path = root().join("overlay-dp/crates/fuzz/src/lib.rs");
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let names = text.lines().filter_map(|line| {
-        let name = line.trim().strip_prefix("name: \"")?.strip_suffix("\",")?;
+        let name = line.trim().strip_circumfix("name: \"", "\",")?;
         Some(name.to_owned())
     });
     Ok(names.collect())

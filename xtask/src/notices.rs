@@ -74,7 +74,7 @@ mod tests {
         let workspace = read("Cargo.toml");
         let members = workspace
             .lines()
-            .filter_map(|line| line.strip_prefix("    \"")?.strip_suffix("\","));
+            .filter_map(|line| line.strip_circumfix("    \"", "\","));
         let crates = Vec::from_iter(
             members.filter(|dir| dir.starts_with("overlay-dp/crates/") && !dir.ends_with("/fuzz")),
         );

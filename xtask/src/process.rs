@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outer_toolchain_is_not_inherited() {
+    fn the_outer_build_is_not_inherited() {
         for gone in [
             "CARGO",
             "CARGO_MANIFEST_DIR",
@@ -212,7 +212,6 @@ mod tests {
             "RUSTFLAGS",
             "RUSTC",
             "RUSTC_WRAPPER",
-            "RUSTUP_TOOLCHAIN",
             "LD_LIBRARY_PATH",
         ] {
             assert!(steers_build(OsStr::new(gone)), "{gone}");
@@ -222,6 +221,7 @@ mod tests {
             "HOME",
             "CARGO_HOME",
             "CARGO_HTTP_CAINFO",
+            "RUSTUP_TOOLCHAIN",
             "https_proxy",
         ] {
             assert!(!steers_build(OsStr::new(kept)), "{kept}");

@@ -31,7 +31,6 @@
 //! be [`Format::OLDEST_SPOKEN`] or later.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned, ser};
@@ -101,7 +100,7 @@ pub enum EncodeError {
     Newer(Format),
     /// postcard can't encode the record's type.
     #[error("its type has no encoding: {0}")]
-    Postcard(#[from] postcard::SerializerError<Infallible, Infallible>),
+    Postcard(#[from] postcard::SerializerError<!, !>),
 }
 
 /// Why bytes can't be decoded. postcard's own messages are only the names of its variants.

@@ -33,7 +33,7 @@ impl NatTraversal {
                 && !label.starts_with('-')
                 && label.bytes().all(is_allowed)
         };
-        let name = text.strip_suffix('.').unwrap_or(text);
+        let name = text.trim_suffix('.');
         // A mistyped address is no name.
         let has_letter = name.bytes().any(|byte| byte.is_ascii_alphabetic());
         name.len() < 254 && has_letter && name.split('.').all(is_label)

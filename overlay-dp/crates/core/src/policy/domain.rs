@@ -19,8 +19,8 @@ pub struct DomainPattern(String);
 impl DomainPattern {
     /// Returns `None` unless the text is such a pattern, with at least two labels besides the `*`.
     pub fn parse(text: &str) -> Option<DomainPattern> {
-        let text = text.strip_suffix('.').unwrap_or(text);
-        let name = text.strip_prefix("*.").unwrap_or(text);
+        let text = text.trim_suffix('.');
+        let name = text.trim_prefix("*.");
         let is_label = |label: &str| {
             let is_valid = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'-' | b'_');
             (1..=MAX_LABEL).contains(&label.len()) && label.bytes().all(is_valid)

@@ -54,7 +54,7 @@ impl ContainerRoot {
         // The files of /proc, which may block, have no length.
         file.take(metadata.len().min(MAX_LEN))
             .read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     }
 }
 

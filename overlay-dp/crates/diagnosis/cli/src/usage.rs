@@ -40,7 +40,7 @@ pub fn in_one_line(error: &Error) -> String {
         return "a command or an argument is missing: see --help".to_owned();
     }
     let text = error.render().to_string();
-    let text = text.strip_prefix("error: ").unwrap_or(&text);
+    let text = text.trim_prefix("error: ");
     let parts = text.split("\n\n").map(|part| {
         let words: Vec<&str> = part.split_whitespace().collect();
         words.join(" ")

@@ -138,7 +138,7 @@ pub(super) fn add_to_status(status: &mut Status, findings: Vec<Finding>) {
         let (code, subject, problem) = (finding.code, &finding.subject, finding.problem.clone());
         match code {
             Code::HistoryConflict | Code::ChangesBlocked => status.conflicts.push(Conflict {
-                host: subject.strip_prefix("host ").unwrap_or(subject).to_owned(),
+                host: subject.trim_prefix("host ").to_owned(),
                 problem,
                 blocks: code == Code::ChangesBlocked,
             }),

@@ -122,5 +122,5 @@ async fn output(program: &'static str, arguments: &str) -> Result<String> {
         "{program}: {}",
         String::from_utf8_lossy(&done.stderr)
     );
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(done.stdout))
 }

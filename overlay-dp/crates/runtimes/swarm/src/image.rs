@@ -119,9 +119,7 @@ fn repository(reference: &str) -> &str {
     };
     ["index.docker.io/", "docker.io/", "library/"]
         .iter()
-        .fold(name, |name, prefix| {
-            name.strip_prefix(prefix).unwrap_or(name)
-        })
+        .fold(name, |name, prefix| name.trim_prefix(prefix))
 }
 
 #[cfg(test)]

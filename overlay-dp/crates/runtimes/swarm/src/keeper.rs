@@ -4,7 +4,6 @@
 //! once the node offers the driver, and exits if a repair fails. So Swarm shows the agents' state, retries, and
 //! limits the history.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -96,7 +95,7 @@ pub async fn run(client: &Client, instance: &Instance, request: Request) -> anyh
     error
 }
 
-async fn watch(client: &Client, instance: &Instance, mut request: Request) -> Result<Infallible> {
+async fn watch(client: &Client, instance: &Instance, mut request: Request) -> Result<!> {
     let own = task::own_container(client).await?;
     request.step = Step::Keep(Entry::Join(serde_json::from_slice(&fs::read(
         INVITATION_FILE,

@@ -1,6 +1,5 @@
 //! Runs beside the agent in the container of `swarm install`, and ties the host's membership to its node's.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -166,7 +165,7 @@ async fn serve_orders() {
 
 /// Looks for an order now, and whenever a config changes. Events come from the node's own copy of Swarm's
 /// state. Polling would go to the leader, and so start the backoff of Raft's connection as soon as that is cut off.
-async fn await_orders(client: &Client) -> Result<Infallible> {
+async fn await_orders(client: &Client) -> Result<!> {
     let mut configs = client.events(&["config"], &["create", "update"]).await?;
     loop {
         let node = client.swarm().await?;

@@ -30,7 +30,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
         let text = String::from_utf8_lossy(&output.stderr);
         bail!("{program}: {}", text.lines().next().unwrap_or_default());
     }
-    Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
+    Ok(Some(String::from_utf8_lossy_owned(output.stdout)))
 }
 
 #[cfg(test)]

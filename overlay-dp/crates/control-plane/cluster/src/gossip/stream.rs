@@ -1,7 +1,6 @@
 //! The streams of a gossip connection. On one, this host follows the other; on another, the other
 //! follows it. A stream's first byte says what it is for.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -158,7 +157,7 @@ impl GossipStreams {
         from: Sender,
         mut out: SendStream,
         recv: RecvStream,
-    ) -> Result<Infallible, StreamError> {
+    ) -> Result<!, StreamError> {
         let Sender { host, format, .. } = from;
         let mut frames = Frames::new(recv, MAX_FRAME);
         let mut leader = Leader::new(host, format);
@@ -207,11 +206,7 @@ impl GossipStreams {
 
     /// Receives another host's logs and, from a manager, the cluster state. Returns on an error, and
     /// can then be called again.
-    async fn follow_once(
-        &self,
-        connection: &Connection,
-        host: HostId,
-    ) -> Result<Infallible, StreamError> {
+    async fn follow_once(&self, connection: &Connection, host: HostId) -> Result<!, StreamError> {
         let (mut out, recv) = connection.open_bi().await?;
         out.write_all(&[FOLLOW]).await?;
         let mut frames = Frames::new(recv, MAX_FRAME);

@@ -81,7 +81,7 @@ impl Names {
     /// Whether `name` may end with the name of one of a client's networks that isn't the cluster's name for it.
     /// `dockers` are Docker's names for these networks, and empty while they are unknown.
     pub fn has_other_suffix(&self, name: &str, networks: &[Vni], dockers: &[String]) -> bool {
-        let name = name.strip_prefix("tasks.").unwrap_or(name);
+        let name = name.trim_prefix("tasks.");
         name.match_indices('.').any(|(dot, _)| {
             let suffix = &name[dot + 1..];
             (dockers.is_empty() || dockers.iter().any(|network| is_same_name(network, suffix)))
@@ -282,7 +282,7 @@ impl<'a> Reading<'a> {
     }
 
     fn new(names: &Names, zone: &'a Zone, vni: Vni, full: &str, is_qualified: bool) -> Reading<'a> {
-        let name = full.strip_prefix("tasks.").unwrap_or(full);
+        let name = full.trim_prefix("tasks.");
         let current = BTreeSet::from_iter(names.swarm.services_called(vni, name));
         let by_tasks = zone
             .tasks_with_alias(name)

@@ -92,5 +92,5 @@ async fn output(line: &str) -> Option<String> {
         .ok()?;
     done.status
         .success()
-        .then(|| String::from_utf8_lossy(&done.stdout).into_owned())
+        .then(|| String::from_utf8_lossy_owned(done.stdout))
 }

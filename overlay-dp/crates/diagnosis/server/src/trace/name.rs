@@ -225,7 +225,7 @@ impl Query<'_> {
     /// The services and containers that have the name, each with the networks on which they have it. Only those of
     /// the sender's own stack count, if there are any.
     async fn owners(&self) -> BTreeMap<String, BTreeSet<Vni>> {
-        let name = self.name.strip_prefix("tasks.").unwrap_or(self.name);
+        let name = self.name.trim_prefix("tasks.");
         let mut owners = BTreeMap::<_, BTreeSet<_>>::new();
         for LocatedEndpoint { endpoint, .. } in
             resolve::endpoints(self.ctx, &self.ctx.cluster.networks()).await

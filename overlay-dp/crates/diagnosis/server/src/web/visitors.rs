@@ -33,7 +33,7 @@ impl Visitors {
         let authority = host.to_str().ok().and_then(|h| h.parse::<Authority>().ok());
         authority.is_some_and(|authority| {
             let host = authority.host().trim_matches(['[', ']']);
-            let host = host.strip_suffix('.').unwrap_or(host);
+            let host = host.trim_suffix('.');
             let mut names = self.names.iter().map(String::as_str).chain(["localhost"]);
             names.any(|name| name.eq_ignore_ascii_case(host)) || host.parse::<IpAddr>().is_ok()
         })

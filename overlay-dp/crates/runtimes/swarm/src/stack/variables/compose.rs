@@ -28,7 +28,7 @@ fn expand_nested(
         let (name, modifier) = split_name(expression);
         if name.is_empty() {
             result.push('$');
-            rest = rest.strip_prefix('$').unwrap_or(rest);
+            rest = rest.trim_prefix('$');
             continue;
         }
         let value =

@@ -43,7 +43,7 @@ pub fn expand(
 
 /// Splits the text after a `$` into an expression without its braces, and the rest.
 fn split_reference(text: &str) -> Option<(&str, &str)> {
-    let inner = text.strip_prefix('{').unwrap_or(text);
+    let inner = text.trim_prefix('{');
     let after_name = inner
         .strip_prefix(begins_name)?
         .trim_start_matches(|next: char| begins_name(next) || next.is_ascii_digit());

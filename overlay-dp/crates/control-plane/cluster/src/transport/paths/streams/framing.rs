@@ -1,7 +1,6 @@
 //! Datagrams on a byte stream, each behind a 16-bit big-endian length (as in RFC 4571).
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 
 use overlay_path::wire::Channel;
@@ -100,7 +99,7 @@ pub async fn exchange(
     stream: impl AsyncRead + AsyncWrite,
     outbox: &Outbox,
     mut receive: impl FnMut(&mut Frames<'_>),
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let read = async {
         let (mut buffer, mut filled) = (vec![0; READ_BUFFER], 0);
