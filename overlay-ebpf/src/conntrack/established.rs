@@ -120,6 +120,15 @@ pub fn remove(key: &Key) {
     }
 }
 
+/// Like [`remove`], for the end of the longest call chains: Linux 6.1 counts 32 bytes of stack for each call.
+#[inline(always)]
+pub fn remove_without_call(key: &Key) {
+    if let Some(ticket) = ticket() {
+        ticket.key.set(key);
+        release();
+    }
+}
+
 #[inline(always)]
 fn enqueue(key: &Key, serial: u32) -> bool {
     ticket().is_some_and(|ticket| {
@@ -141,6 +150,11 @@ fn ticket() -> Option<&'static mut Ticket> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn ovl_ct_release() -> bool {
+    release()
+}
+
+#[inline(always)]
+fn release() -> bool {
     let Some(Ticket { key, .. }) = ticket() else {
         return false;
     };
@@ -183,7 +197,7 @@ fn sweep_one() -> bool {
     if let Some(entry) = entry_of(ticket) {
         if entry.has_expired(&ticket.key.flow, Maps.now()) || port_flags(ticket.key.port).is_none()
         {
-            ovl_ct_release();
+            release();
         } else {
             let _ = OVL_CT_SWEEP.push(ticket, 0);
         }
@@ -235,7 +249,7 @@ fn room(key: &Key) -> Result<(), DropReason> {
 extern "C" fn ovl_ct_room(port: u32, quota: usize) -> Admission {
     let capacity = OVL_CT_CAPACITY.load();
     // SAFETY: an aligned number, whose memory outlives the program's run.
-    let held = counter(port, quota).map_or(0, |held| unsafe { held.read_volatile() });
+    let held = counter(&port, quota).map_or(0, |held| unsafe { held.read_volatile() });
     let quota = i64::from(capacity / QUOTA_DIVISOR);
     let is_router = || port_flags(port).is_some_and(|flags| flags & PORT_ROUTER != 0);
     match OVL_CT_COUNT.get(0) {
@@ -255,10 +269,10 @@ fn count(key: &Key, change: i64) {
         // SAFETY: an aligned number in a map.
         unsafe { add(count, change) };
     }
-    let mut held = counter(key.port, key.kind.quota());
+    let mut held = counter(&key.port, key.kind.quota());
     if change > 0 && held.is_none() {
         let _ = OVL_CT_QUOTAS.insert(&key.port, &NONE, BPF_NOEXIST.into());
-        held = counter(key.port, key.kind.quota());
+        held = counter(&key.port, key.kind.quota());
     }
     if let Some(held) = held {
         // SAFETY: as above.
@@ -268,8 +282,8 @@ fn count(key: &Key, change: i64) {
 
 /// The number of connections in a port's quota, if it ever had any.
 #[inline(always)]
-fn counter(port: u32, quota: usize) -> Option<*mut i64> {
-    let counters = OVL_CT_QUOTAS.get_ptr_mut(&port)?.cast::<i64>();
+fn counter(port: &u32, quota: usize) -> Option<*mut i64> {
+    let counters = OVL_CT_QUOTAS.get_ptr_mut(port)?.cast::<i64>();
     // With the index in a register of its own, the verifier sees that it is within bounds.
     let quota = core::hint::black_box(quota);
     (quota < Kind::QUOTAS).then(|| counters.wrapping_add(quota))

@@ -247,7 +247,7 @@ extern "C" fn ovl_ct_remove(scratch: *mut Scratch) -> bool {
     remove(key);
     with_reply(key, entry, |key, _| remove(key));
     if key.flow.is_tcp() {
-        established::remove(key);
+        established::remove_without_call(key);
     }
     true
 }
