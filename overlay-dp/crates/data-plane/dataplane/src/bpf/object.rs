@@ -121,11 +121,17 @@ impl Object {
 
     /// `private` has the pins of the programs' own maps. Without, these are created.
     fn parse(&self, private: &BTreeMap<OsString, PathBuf>) -> Result<Ebpf> {
-        let settings = &self.settings;
+        let (settings, shared) = (&self.settings, pins(&self.shared)?);
         let mut loader = EbpfLoader::new();
         conntrack::configure(&mut loader, &settings.conntrack_capacity);
         for (name, entries) in sizes::here(settings.has_small_maps) {
             loader.map_max_entries(name, entries);
+        }
+        // A pinned map keeps its size, and the loader refuses it unless it expects that one.
+        for (name, pin) in &shared {
+            if let Ok(map) = MapInfo::from_pin(pin) {
+                loader.map_max_entries(name.to_str().unwrap_or_default(), map.max_entries());
+            }
         }
         for (name, pin) in private {
             loader.map_pin_path(name.to_str().unwrap_or_default(), pin.as_path());
