@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_core::policy::RateLimit;
+use rtnetlink::packet_core::Nla as _;
 use rtnetlink::packet_route::tc::{
     TcActionAttribute, TcActionMirrorOption, TcActionOption, TcAttribute, TcFilterU32Option,
     TcHandle, TcMessage, TcOption,
@@ -90,11 +91,12 @@ fn options(message: &TcMessage) -> impl Iterator<Item = &TcOption> {
     options.into_iter().flatten()
 }
 
-/// The netlink crate doesn't know this qdisc, and returns all its options as one.
+/// The netlink crate doesn't know this qdisc, and leaves its options unparsed.
 fn limit_of(qdisc: &TcMessage) -> Option<RateLimit> {
-    let TcOption::Other(all) = options(qdisc).next()? else {
-        return None;
-    };
+    let all = qdisc.attributes.iter().find_map(|it| match it {
+        TcAttribute::Other(all) if all.kind_bare() == libc::TCA_OPTIONS => Some(all),
+        _ => None,
+    })?;
     let parameters = attribute(all.value(), TCA_TBF_PARMS)?;
     let word = |at| bytes(parameters, at).map(u32::from_ne_bytes);
     let rate = match attribute(all.value(), TCA_TBF_RATE64) {
