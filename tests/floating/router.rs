@@ -35,7 +35,9 @@ pub fn sends_only_from_outside(lab: &Lab, overlay: &Overlay) -> Result<()> {
         ("2001:db8::9", true),
     ] {
         let from: std::net::IpAddr = source.parse()?;
-        ns.run(&format!("ip addr add {source} dev lo"))?;
+        // Even on lo, an IPv6 address is tentative until a kernel worker has run, and can't be bound.
+        let flag = if from.is_ipv6() { "nodad" } else { "" };
+        ns.run(&format!("ip addr add {source} dev lo {flag}"))?;
         let to = client.ips.iter().find(|ip| ip.is_ipv4() == from.is_ipv4());
         let to = (*to.unwrap_or(&client.ip), 9);
         ns.within(|| Ok(UdpSocket::bind((from, 0))?.send_to(b"x", to)?))?;
