@@ -89,7 +89,7 @@ impl Output {
             }
             rest = tail;
         }
-        let [stdout, stderr] = streams.map(|bytes| String::from_utf8_lossy_owned(bytes));
+        let [stdout, stderr] = streams.map(String::from_utf8_lossy_owned);
         Output { stdout, stderr }
     }
 }
