@@ -21,16 +21,4 @@ pub(crate) fn known(number: u16) -> Option<Format> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_format_has_a_number_of_its_own() {
-        for format in Format::all() {
-            assert_eq!(known(number(format)), Some(format));
-        }
-        for other in [0, 4, Format::FIRST.number(), Format::LATEST.number() + 1] {
-            assert_eq!(known(other), None, "{other}");
-        }
-    }
-}
+mod tests;

@@ -15,8 +15,6 @@ mod election;
 mod error;
 mod file;
 mod format;
-#[cfg(test)]
-mod frozen;
 #[doc(hidden)]
 pub mod fuzzing;
 mod history;

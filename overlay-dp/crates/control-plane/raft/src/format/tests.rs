@@ -9,6 +9,7 @@ use overlay_core::cluster_state::Command;
 use overlay_core::format::Format;
 use overlay_core::model::HostId;
 
+use super::{known, number};
 use crate::file::encode;
 use crate::log::{decode, row};
 use crate::machine::{join, meta, split};
@@ -184,5 +185,15 @@ fn stored_values_keep_their_bytes() {
         let body = row(entry).unwrap().body;
         assert_eq!(hex(&body), expected, "{entry:?}");
         assert_eq!(row(&decode(&body).unwrap()).unwrap().body, body);
+    }
+}
+
+#[test]
+fn every_format_has_a_number_of_its_own() {
+    for format in Format::all() {
+        assert_eq!(known(number(format)), Some(format));
+    }
+    for other in [0, 4, Format::FIRST.number(), Format::LATEST.number() + 1] {
+        assert_eq!(known(other), None, "{other}");
     }
 }
