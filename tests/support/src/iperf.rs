@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, setpriority_process};
 use serde_json::Value;
 
 use crate::ns::Ns;
@@ -90,17 +91,29 @@ pub fn iperf3(
             .sum::<Result<u64>>(),
     };
     let drops_before = link_drops()?;
-    let done = client
-        .start(&format!(
-            "iperf3 --client {address} --json --connect-timeout {connect} --time {seconds} {kind}"
-        ))?
-        .finish(Duration::from_secs(u64::from(seconds) + 20))?;
+    let sender = client.start(&format!(
+        "iperf3 --client {address} --json --connect-timeout {connect} --time {seconds} {kind}"
+    ))?;
+    if matches!(load, Load::Tcp) && !emulated() {
+        [daemon.pid(), sender.pid()].into_iter().for_each(prefer);
+    }
+    let done = sender.finish(Duration::from_secs(u64::from(seconds) + 20))?;
     let report: Value = serde_json::from_str(&done.stdout)
         .with_context(|| format!("{}: {}{}", done.command, done.stdout, done.stderr))?;
     let overrun = nstat(server, "UdpRcvbufErrors")? - overrun_before;
     let dropped = link_drops()?.saturating_sub(drops_before);
     traffic(&report, load, overrun, dropped)
         .with_context(|| format!("{} → {}", client.label(), server.label()))
+}
+
+/// Lets a process run before other labs and the compiler. Otherwise a stream's rate would only tell
+/// its share of the CPUs, not what the path carries.
+fn prefer(pid: u32) {
+    const NICE: i32 = -10;
+    if let Some(pid) = Pid::from_raw(pid.cast_signed()) {
+        // If it has ended already, its output says why.
+        let _ = setpriority_process(Some(pid), NICE);
+    }
 }
 
 /// The packets that a namespace's interfaces have dropped, in both directions.
