@@ -167,13 +167,30 @@ impl Workload {
             ));
         }
         let is_server = self.one_shot() == OneShot::No && !self.is_held_as_finished();
-        (self.lacks_tasks() && !status.is_running() && is_server).then(|| {
+        let is_updating = status.is_running() || self.is_between_tasks();
+        (self.lacks_tasks() && !is_updating && is_server).then(|| {
             format!(
                 "service '{name}' runs {} of {} tasks",
                 self.running_tasks().count(),
                 self.desired_tasks()
             )
         })
+    }
+
+    /// Whether it lacks tasks only because our rolling update is replacing them. An interrupted command leaves it
+    /// in that state. A service that we have stopped doesn't count, because it serves nobody.
+    fn is_between_tasks(&self) -> bool {
+        let is_healthy = |slot: &Vec<&ServiceTask>| {
+            // Placeholders never get a node.
+            let mut placed = slot[1..].iter().filter(|task| !task.node_id.is_empty());
+            let was_stopped = placed.next().is_some_and(|predecessor| {
+                predecessor.status.state == TaskState::Shutdown
+                    || predecessor.is_running() && !self.silent_nodes.contains(&predecessor.node_id)
+            });
+            !slot[0].has_ended() && (slot[0].is_running() || was_stopped)
+        };
+        Saved::of(self.spec()).is_some_and(|saved| saved.stopped.is_none())
+            && self.slots().filter(is_healthy).count() >= self.desired_tasks()
     }
 
     pub(super) fn one_shot(&self) -> OneShot {

@@ -1,8 +1,8 @@
 //! What a migration needs to know about the users of a network.
 
 use anyhow::Result;
-use overlay_docker::replacement::{Saved, Workload};
-use overlay_docker_api::{Client, Network, Node, ServiceTask, TaskState, UpdateConfig};
+use overlay_docker::replacement::Workload;
+use overlay_docker_api::{Client, Network, Node, ServiceTask, UpdateConfig};
 
 /// Lists the services on any of these networks, by name.
 pub async fn on_networks(
@@ -61,8 +61,6 @@ pub trait Role {
     fn is_down_in_updates(&self) -> bool;
     /// Whether it serves nobody, although it should.
     fn is_down(&self) -> bool;
-    /// Whether it lacks tasks only because we are replacing them. An interrupted command leaves it in that state.
-    fn is_between_tasks(&self) -> bool;
 }
 
 impl Role for Workload {
@@ -103,20 +101,5 @@ impl Role for Workload {
             && !self.has_finished()
             && !self.spec().is_job()
             && (self.is_stopped() || has_no_task)
-    }
-
-    fn is_between_tasks(&self) -> bool {
-        let is_healthy = |slot: &Vec<&ServiceTask>| {
-            // Placeholders never get a node.
-            let mut placed = slot[1..].iter().filter(|task| !task.node_id.is_empty());
-            let was_stopped = placed.next().is_some_and(|predecessor| {
-                predecessor.status.state == TaskState::Shutdown
-                    || predecessor.is_running() && !self.silent_nodes.contains(&predecessor.node_id)
-            });
-            !slot[0].has_ended() && (slot[0].is_running() || was_stopped)
-        };
-        Saved::of(self.spec()).is_some()
-            && self.lacks_tasks()
-            && self.slots().filter(is_healthy).count() >= self.desired_tasks()
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, from_value, json};
 
 use super::order::next_batch;
 use super::rollout::{Patience, Rollout};
-use super::service::{Role as _, names};
+use super::service::names;
 use super::stage::{Hop, Leg, Stage};
 
 mod failures;
@@ -500,9 +500,22 @@ fn a_task_that_we_have_stopped_is_no_failure() {
         };
         db.history = from_value(tasks.iter().enumerate().map(task).collect()).unwrap();
         db.silent_nodes.insert("silent".to_owned());
-        assert!(db.failure().is_some(), "{tasks:?}");
-        assert_eq!(db.is_between_tasks(), expected, "{tasks:?}");
+        assert!(db.lacks_tasks(), "{tasks:?}");
+        assert_eq!(db.failure().is_none(), expected, "{tasks:?}");
     }
+}
+
+#[test]
+fn a_service_that_we_have_stopped_is_a_failure() {
+    let mut db = service("db", &["a"], &[]);
+    pass(&mut db, &hops()[..1], &[Stage::Prepare, Stage::Stop]);
+    db.history = from_value(json!([
+        {"Slot": 1, "DesiredState": "running", "Status": {"State": "pending"}},
+        {"Slot": 1, "NodeID": "a", "DesiredState": "shutdown", "Status": {"State": "shutdown"}},
+    ]))
+    .unwrap();
+
+    assert_eq!(db.failure().unwrap(), "service 'db' runs 0 of 1 tasks");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use overlay_docker_api::{Network, Node, SwarmService};
 use super::fixed_addresses::Pool;
 use super::network::{has_ipv6, temporary_name};
 use super::plan::{Move, Plan};
-use super::service::{Role as _, names};
+use super::service::names;
 use crate::dispatch::nodes::Nodes;
 use crate::risks;
 use crate::survey::Survey;
@@ -245,8 +245,7 @@ impl Review {
                 self.obstacles.extend(service.obstacle(&plan.nodes));
             }
             if let Some(failure) = service.failure()
-                && (plan.is_new()
-                    || plan.migration.goes_back() && !plan.pauses && !service.is_between_tasks())
+                && (plan.is_new() || plan.migration.goes_back() && !plan.pauses)
             {
                 self.report_fault(
                     plan,
