@@ -169,7 +169,10 @@ mod tests {
             repeated("overlay-dp/crates/data-plane/xsk/tests/a.rs"),
             end_to_end
         );
-        assert_eq!(repeated("tests/kubernetes/up.sh"), "lint unit kubernetes");
+        assert_eq!(
+            repeated("tests/kubernetes/up.sh"),
+            "lint unit kubernetes kubernetes-rollout"
+        );
         assert_eq!(
             repeated("overlay-dp/crates/data-plane/dns/tests/a.rs"),
             "lint unit"

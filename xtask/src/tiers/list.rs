@@ -46,14 +46,15 @@ pub const GATE: &[Stage] = &[
             tier("slow", &[Tests(shared(Set::Slow))], &[EndToEnd]),
             tier("swarm", &[Tests(SWARM)], &[EndToEnd]),
         ],
-        &[tier("kubernetes", KUBERNETES, &[Kubernetes])],
+        &[tier("kubernetes", &[Task(UPGRADE)], &[Kubernetes])],
         &[
             tier("optimized", &[Build("bench --no-run")], &[Benchmarks]),
             tier("ebpf", &[Build("build-ebpf --check")], &[]),
         ],
     ],
-    // Emulated machines need a CPU each, and benchmarks an idle machine.
+    // Emulated machines need a CPU each, and limits on times an idle machine.
     &[&[
+        tier("kubernetes-rollout", &[Task(ROLLOUT)], &[Kubernetes]),
         tier("machines", &[Task("machines plain")], &[Machines]),
         tier("bench", &[Task("bench --no-fail-fast")], &[Benchmarks]),
         tier("bench-swarm", &[Task(BENCH_SWARM)], &[Benchmarks]),
@@ -61,11 +62,8 @@ pub const GATE: &[Stage] = &[
 ];
 
 const BENCH_SWARM: &str = "bench --bench end_to_end -- --swarm --wire gso";
-
-const KUBERNETES: &[Step] = &[
-    Task("kubernetes --upgrade"),
-    Task("kubernetes encrypted removal"),
-];
+const UPGRADE: &str = "kubernetes --upgrade";
+const ROLLOUT: &str = "kubernetes encrypted removal";
 
 /// What users do with the image, on real swarms.
 const SWARM: TestRun = TestRun {
@@ -220,7 +218,7 @@ mod tests {
         let mut found: Vec<&str> = lists
             .flat_map(|list| list.split([',', ' ', '\n']))
             .filter(|name| !name.is_empty())
-            .chain(["kubernetes"])
+            .chain(["kubernetes", "kubernetes-rollout"])
             .collect();
         let tiers = [GATE, EXPLORE].concat().concat().concat();
         let mut all = Vec::from_iter(tiers.iter().map(|tier| tier.name));
