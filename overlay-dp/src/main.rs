@@ -8,6 +8,8 @@ mod doctor;
 mod front_ends;
 mod log;
 mod swarm;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 
@@ -16,12 +18,6 @@ use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_cli::args::{Cli, Command};
 use overlay_cli::{plugins, token_arg, usage};
-// Plain `cargo test` builds neither the end-to-end tests nor the benchmarks, and would report these as unused.
-#[cfg(test)]
-use {
-    hdrhistogram as _, overlay_bench as _, overlay_gossip_sim as _, overlay_lab as _,
-    portable_pty as _, proptest as _, tungstenite as _, vt100 as _,
-};
 
 /// Errors are one line on standard error.
 fn main() -> ExitCode {
