@@ -6,10 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use overlay_lab::wait_until;
 
+use super::command::CONTAINER;
 use super::observe::{Snapshot, text};
 use super::stack::{Service, Stack, Volume};
 use super::swarm::Swarm;
 use crate::docker::swarm::bed::{EVENTUALLY, wait_slowly};
+use crate::docker::swarm::install::TIMEOUT;
 
 /// The events during one command. They begin when it has created its first network.
 #[derive(Debug)]
@@ -18,28 +20,68 @@ pub struct Disturbance {
     pub other: String,
     /// The index of the round's stack whose file is deployed again.
     pub redeployed: usize,
-    /// The time before that deployment.
-    pub delay: Duration,
+    /// When that deployment happens.
+    pub moment: Moment,
     /// Whether Swarm then loses its leader.
     pub has_election: bool,
+}
+
+/// A moment during a command.
+#[derive(Debug)]
+pub enum Moment {
+    /// This long after the first event.
+    After(Duration),
+    /// When the previous networks are gone, and the first gate exists. The command is frozen meanwhile. If no gate
+    /// is seen, this is the end of the migration.
+    AtGate,
+}
+
+impl Moment {
+    /// Waits for the moment, and runs `event` then.
+    fn run(&self, swarm: &Swarm, event: impl FnOnce() -> Result<()>) -> Result<()> {
+        if let Self::After(delay) = self {
+            sleep(*delay);
+            return event();
+        }
+        wait_until("a gate, or the end", TIMEOUT, || {
+            has_network(swarm, "-gate") || !has_network(swarm, "-migration")
+        })?;
+        let request = |verb| {
+            let path = format!("/containers/{CONTAINER}/{verb}");
+            swarm.manager().request("POST", &path)
+        };
+        // The command may have ended.
+        let is_frozen = request("pause")?.is_some();
+        let result = event();
+        if is_frozen {
+            request("unpause")?;
+        }
+        result
+    }
+}
+
+/// Whether the name of one of Swarm's networks ends with `suffix`.
+fn has_network(swarm: &Swarm, suffix: &str) -> bool {
+    let networks = swarm.manager().networks().unwrap_or_default();
+    networks
+        .iter()
+        .any(|network| text(&network["Name"]).ends_with(suffix))
 }
 
 impl Disturbance {
     /// Causes the events, and checks that the other stack behaves as it would without a migration.
     pub fn cause(&self, swarm: &Swarm, stacks: &[Stack]) -> Result<()> {
         wait_until("the migration begins", EVENTUALLY, || {
-            let networks = swarm.manager().networks().unwrap_or_default();
-            networks
-                .iter()
-                .any(|network| text(&network["Name"]).ends_with("-migration"))
+            has_network(swarm, "-migration")
         })?;
         let other = [self.other_stack()];
         let [db, app] = [0, 1].map(|index| other[0].services[index].name.as_str());
         swarm.deploy(&other[0])?;
-        sleep(self.delay);
         // A pipeline tries again if a network goes away under it, or if we update a service at the same moment.
-        wait_slowly("the file is deployed", || {
-            swarm.deploy(&stacks[self.redeployed]).map(|()| true)
+        self.moment.run(swarm, || {
+            wait_slowly("the file is deployed", || {
+                swarm.deploy(&stacks[self.redeployed]).map(|()| true)
+            })
         })?;
         let before = swarm.settle(&other)?;
         swarm.docker(&format!("service update -d --force {app}"))?;

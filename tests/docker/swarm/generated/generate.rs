@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::busy::Disturbance;
+use super::busy::{Disturbance, Moment};
 use super::command::{Action, Command, KillPoint};
 use super::stack::{Plain, PlainKind, Service, Stack, Volume};
 use crate::docker::swarm::bed::DRIVER;
@@ -50,7 +50,10 @@ impl Round {
             let disturbance = is_busy.then(|| Disturbance {
                 other: format!("seed{seed}-other{index}"),
                 redeployed: rng.random_range(0..stacks.len()),
-                delay: Duration::from_millis(rng.random_range(0..25_000)),
+                moment: match rng.random_range(0..25_000) {
+                    21_000..23_000 if action.pauses() => Moment::AtGate,
+                    delay => Moment::After(Duration::from_millis(delay)),
+                },
                 has_election: rng.random_bool(0.3),
             });
             Command {

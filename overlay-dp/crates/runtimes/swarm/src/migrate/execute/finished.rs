@@ -21,7 +21,7 @@ use crate::{REACTION_TIMEOUT, none_left, wait};
 const CREATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Execution<'_> {
-    /// Creates those final networks that have finished services, behind gates, and gives these services' tasks their
+    /// Creates the final networks, behind gates if they have finished services, and gives these services' tasks their
     /// stand-ins. A service for which that fails stays stopped, and doesn't hold up the migration.
     pub(super) async fn pass_gates(&self, temporaries: &[Network]) -> Result<()> {
         let (client, nodes) = (self.nodes.client, self.nodes.client.nodes().await?);
@@ -50,6 +50,9 @@ impl Execution<'_> {
             {
                 closed.extend([from.clone(), to.clone()]);
                 hops.push(Hop::new(one.name(), from.clone(), to));
+            } else {
+                // This fails if a deployment has taken the name. An open gate couldn't be passed again after that.
+                network::create(client, &one.wanted).await?;
             }
         }
         if !hops.is_empty() {

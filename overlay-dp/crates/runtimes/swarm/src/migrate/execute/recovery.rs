@@ -55,6 +55,12 @@ impl Execution<'_> {
             self.move_services(&hops, &stages, Patience::SkipAny, failures)
                 .await?;
             warn(self.move_containers(&hops, Phase::Disconnect).await);
+            // A deployment would wait forever on a network behind a gate. The next command creates both again.
+            let is_closed = |hop: &&Hop| !hop.from.id.is_empty() && hop.from.driver.is_empty();
+            for hop in hops.iter().filter(is_closed) {
+                warn(network::remove(client, &hop.from).await);
+            }
+            self.open_gates(&self.read_services(&hops).await?).await?;
             warn(
                 self.release_ports(&[], self.nodes.reachable(&self.plan.nodes))
                     .await,
