@@ -177,8 +177,8 @@ impl Workload {
         })
     }
 
-    /// Whether it lacks tasks only because our rolling update is replacing them. An interrupted command leaves it
-    /// in that state. A service that we have stopped doesn't count, because it serves nobody.
+    /// Whether each slot runs a task, or waits for the successor of one that our rolling update has stopped. An
+    /// interrupted command leaves that state. A service that we have stopped doesn't count, because it serves nobody.
     fn is_between_tasks(&self) -> bool {
         let is_healthy = |slot: &Vec<&ServiceTask>| {
             // Placeholders never get a node.

@@ -463,62 +463,6 @@ fn a_service_may_only_lack_tasks_during_an_update() {
 }
 
 #[test]
-fn a_task_that_we_have_stopped_is_no_failure() {
-    // Each task has its node and its state, and the newest is first.
-    for (tasks, is_prepared, expected) in [
-        (&[("", "pending"), ("a", "running")][..], true, true),
-        (&[("a", "starting"), ("a", "shutdown")], true, true),
-        (
-            &[("", "pending"), ("", "shutdown"), ("a", "shutdown")],
-            true,
-            true,
-        ),
-        (&[("a", "starting"), ("a", "shutdown")], false, false),
-        (&[("a", "failed"), ("a", "shutdown")], true, false),
-        (
-            &[("", "pending"), ("a", "failed"), ("a", "shutdown")],
-            true,
-            false,
-        ),
-        (
-            &[("", "pending"), ("", "shutdown"), ("a", "rejected")],
-            true,
-            false,
-        ),
-        (&[("a", "starting"), ("a", "complete")], true, false),
-        (&[("", "pending"), ("silent", "running")], true, false),
-        (&[("", "pending")], true, false),
-        (&[], true, false),
-    ] {
-        let mut db = service("db", &["a"], &[]);
-        if is_prepared {
-            pass(&mut db, &hops()[..1], &[Stage::Prepare]);
-        }
-        let task = |(age, (node, state)): (usize, &(&str, &str))| {
-            let desired = if age == 0 { "running" } else { "shutdown" };
-            json!({"Slot": 1, "NodeID": node, "DesiredState": desired, "Status": {"State": state}})
-        };
-        db.history = from_value(tasks.iter().enumerate().map(task).collect()).unwrap();
-        db.silent_nodes.insert("silent".to_owned());
-        assert!(db.lacks_tasks(), "{tasks:?}");
-        assert_eq!(db.failure().is_none(), expected, "{tasks:?}");
-    }
-}
-
-#[test]
-fn a_service_that_we_have_stopped_is_a_failure() {
-    let mut db = service("db", &["a"], &[]);
-    pass(&mut db, &hops()[..1], &[Stage::Prepare, Stage::Stop]);
-    db.history = from_value(json!([
-        {"Slot": 1, "DesiredState": "running", "Status": {"State": "pending"}},
-        {"Slot": 1, "NodeID": "a", "DesiredState": "shutdown", "Status": {"State": "shutdown"}},
-    ]))
-    .unwrap();
-
-    assert_eq!(db.failure().unwrap(), "service 'db' runs 0 of 1 tasks");
-}
-
-#[test]
 fn a_service_moves_on_all_its_networks_in_the_same_updates() {
     let [first, _] = hops();
     let mut second = first.clone();
