@@ -134,6 +134,11 @@ objects! {
 }
 
 impl Network {
+    /// Whether Swarm has given it its subnets. Until then, Docker shows no driver, and starts no task on it.
+    pub fn is_allocated(&self) -> bool {
+        !self.driver.is_empty()
+    }
+
     /// Whether a container on this node uses it. Docker also lists the node's own endpoint, and detached ones.
     pub fn has_containers(&self) -> bool {
         let mut ids = self.containers.keys();

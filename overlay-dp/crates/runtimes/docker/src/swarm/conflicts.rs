@@ -32,7 +32,7 @@ impl Unallocated {
         let ingress = ingress.flat_map(client::Network::subnets).next();
         let ingress = ingress.map_or(String::new(), |it| format!(" (ingress has {it})"));
         let mut problems = Vec::new();
-        for network in theirs.iter().filter(|it| it.driver.is_empty()) {
+        for network in theirs.iter().filter(|network| !network.is_allocated()) {
             let since = before
                 .get(&network.id)
                 .copied()

@@ -77,7 +77,7 @@ impl Execution<'_> {
         self.enable_plugins().await;
         let responsive = self.survey.found.iter().map(|(node, _)| node);
         warn(removal::prune_copies(self.nodes, plan, responsive).await);
-        let (mut temporaries, mut outward, mut homeward) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut temporaries, mut outward) = (Vec::new(), Vec::new());
         for one in &plan.moves {
             let temporary = network::create(client, &plan.temporary_request(one)?).await?;
             if let Some(old) = &one.old {
@@ -97,11 +97,7 @@ impl Execution<'_> {
             move_out().await?;
             self.leave_old_networks(&outward, move_out).await?;
         }
-        self.pass_gates(&temporaries).await?;
-        for (one, from) in plan.moves.iter().zip(temporaries) {
-            let to = network::create(client, &one.wanted).await?;
-            homeward.push(Hop::new(one.name(), from, to));
-        }
+        let homeward = self.pass_gates(&temporaries).await?;
         let must_release = goes_back && !self.do_agents_work;
         let removed = Vec::from_iter(plan.moves.iter().map(|one| one.old_id.clone()));
         let mut released = Ok(());

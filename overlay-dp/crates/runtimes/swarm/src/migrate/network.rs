@@ -167,7 +167,7 @@ pub async fn create(client: &Client, request: &Network) -> Result<Network> {
         let allocated = async || {
             Ok(find(client, name)
                 .await?
-                .filter(|network| !network.driver.is_empty())
+                .filter(Network::is_allocated)
                 .ok_or_else(String::new))
         };
         let network = wait(ALLOCATION_TIMEOUT, allocated).await;

@@ -350,8 +350,8 @@ impl Move {
                 .options
                 .insert(IPV6_OPTION.to_owned(), "true".to_owned());
         }
-        // Swarm has failed to allocate a network without a driver, so the next attempt replaces it.
-        let current = current.filter(|current| temporary.is_none() || !current.driver.is_empty());
+        // The next attempt replaces a final network that Swarm has failed to allocate.
+        let current = current.filter(|current| temporary.is_none() || current.is_allocated());
         let old = current
             .filter(|current| current.driver != *driver || has_ipv6(&wanted) && !has_ipv6(current));
         if let Some(subnet) = migration.subnet.filter(|_| migration.networks == [name]) {

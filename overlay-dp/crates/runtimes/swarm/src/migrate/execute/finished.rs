@@ -22,8 +22,9 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Execution<'_> {
     /// Creates the final networks, behind gates if they have finished services, and gives these services' tasks their
-    /// stand-ins. A service for which that fails stays stopped, and doesn't hold up the migration.
-    pub(super) async fn pass_gates(&self, temporaries: &[Network]) -> Result<()> {
+    /// stand-ins. A service for which that fails stays stopped, and doesn't hold up the migration. Returns the hops from
+    /// the temporary networks to the final ones.
+    pub(super) async fn pass_gates(&self, temporaries: &[Network]) -> Result<Vec<Hop>> {
         let (client, nodes) = (self.nodes.client, self.nodes.client.nodes().await?);
         let mut services =
             service::on_networks(client, &Vec::from_iter(temporaries), &nodes).await?;
@@ -40,28 +41,22 @@ impl Execution<'_> {
                 network::request_if_missing(client, &one.wanted).await?;
             }
         }
-        let (mut hops, mut closed) = (Vec::new(), Vec::new());
+        let mut hops = Vec::new();
         for (one, from) in self.plan.moves.iter().zip(temporaries) {
-            let to = network::find(client, one.name()).await?;
-            if let Some(to) = to.filter(|to| to.driver.is_empty())
-                && network::find(client, &gate_name(one.name()))
-                    .await?
-                    .is_some()
-            {
-                closed.extend([from.clone(), to.clone()]);
-                hops.push(Hop::new(one.name(), from.clone(), to));
-            } else {
+            let to = match network::find(client, one.name()).await? {
+                Some(to) if !to.is_allocated() && self.find_gate(one.name()).await?.is_some() => to,
                 // This fails if a deployment has taken the name. An open gate couldn't be passed again after that.
-                network::create(client, &one.wanted).await?;
-            }
+                _ => network::create(client, &one.wanted).await?,
+            };
+            hops.push(Hop::new(one.name(), from.clone(), to));
         }
-        if !hops.is_empty() {
-            let mut services =
-                service::on_networks(client, &Vec::from_iter(&closed), &nodes).await?;
+        let closed = Vec::from_iter(hops.iter().filter(|hop| !hop.to.is_allocated()).cloned());
+        if !closed.is_empty() {
+            let mut services = self.read_services(&closed).await?;
             services.retain(|service| self.has_gate(service, &nodes));
             eprintln!("marking the new tasks of {} as finished", names(&services));
             for service in &services {
-                if let Err(error) = self.pass_gate(service.name(), &hops, temporaries).await {
+                if let Err(error) = self.pass_gate(service.name(), &closed, temporaries).await {
                     eprintln!(
                         "warning: can't mark the tasks of {} as finished: {error:#}",
                         service.name()
@@ -70,13 +65,24 @@ impl Execution<'_> {
                 }
             }
         }
-        self.remove_gates().await
+        self.open_gates(&[]).await?;
+        for (one, hop) in self.plan.moves.iter().zip(&mut hops) {
+            if !hop.to.is_allocated() {
+                hop.to = network::create(client, &one.wanted).await?;
+            }
+        }
+        Ok(hops)
     }
 
-    /// Opens the gates. The tasks behind them must have their stand-ins, or be withdrawn.
-    pub(super) async fn remove_gates(&self) -> Result<()> {
+    /// Removes the gates. Those of the `interrupted` services that are behind one may lack their stand-ins, so their
+    /// tasks are withdrawn first, and don't run again.
+    pub(super) async fn open_gates(&self, interrupted: &[Workload]) -> Result<()> {
+        let mut behind = interrupted.iter().filter(|one| one.is_passing_gate());
         for one in &self.plan.moves {
-            if let Some(gate) = network::find(self.nodes.client, &gate_name(one.name())).await? {
+            if let Some(gate) = self.find_gate(one.name()).await? {
+                for service in &mut behind {
+                    self.withdraw(service.name()).await?;
+                }
                 network::remove(self.nodes.client, &gate).await?;
             }
         }
@@ -114,6 +120,11 @@ impl Execution<'_> {
             warn(run_everywhere(self.nodes, &work, used, REACTION_TIMEOUT).await);
         }
         Ok(())
+    }
+
+    /// Returns the gate of the migrated network with this name, if it has one.
+    async fn find_gate(&self, name: &str) -> Result<Option<Network>> {
+        network::find(self.nodes.client, &gate_name(name)).await
     }
 
     fn has_gate(&self, service: &Workload, nodes: &[Node]) -> bool {
@@ -171,7 +182,7 @@ impl Execution<'_> {
     }
 
     /// Replaces the tasks behind a gate with placeholders.
-    pub(super) async fn withdraw(&self, name: &str) -> Result<()> {
+    async fn withdraw(&self, name: &str) -> Result<()> {
         wait(REACTION_TIMEOUT, async || {
             let (service, _) = Workload::read_one(self.nodes.client, name).await?;
             let Some(update) = Gate::of(&service)

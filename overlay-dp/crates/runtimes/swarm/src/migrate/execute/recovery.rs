@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use overlay_docker::DOCKERS_DRIVER;
-use overlay_docker::replacement::Workload;
 
 use super::{Execution, warn};
-use crate::migrate::network::{self, gate_name, temporary_name};
+use crate::migrate::network::{self, temporary_name};
 use crate::migrate::rollout::{Failures, Patience};
 use crate::migrate::service::{Role as _, is_outage, names};
 use crate::migrate::stage::{Hop, Stage};
@@ -56,7 +55,7 @@ impl Execution<'_> {
                 .await?;
             warn(self.move_containers(&hops, Phase::Disconnect).await);
             // A deployment would wait forever on a network behind a gate. The next command creates both again.
-            let is_closed = |hop: &&Hop| !hop.from.id.is_empty() && hop.from.driver.is_empty();
+            let is_closed = |hop: &&Hop| !hop.from.id.is_empty() && !hop.from.is_allocated();
             for hop in hops.iter().filter(is_closed) {
                 warn(network::remove(client, &hop.from).await);
             }
@@ -74,22 +73,6 @@ impl Execution<'_> {
             &names(services.iter().filter(|service| service.is_down())),
             &outcome,
         ))
-    }
-
-    /// Removes the gates that a failure has left, without letting a finished task run.
-    async fn open_gates(&self, services: &[Workload]) -> Result<()> {
-        for one in &self.plan.moves {
-            if network::find(self.nodes.client, &gate_name(one.name()))
-                .await?
-                .is_some()
-            {
-                for service in services.iter().filter(|service| service.is_passing_gate()) {
-                    self.withdraw(service.name()).await?;
-                }
-                return self.remove_gates().await;
-            }
-        }
-        Ok(())
     }
 
     /// Prints one line for each service of the plan, with its tasks and networks.
