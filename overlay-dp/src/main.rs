@@ -8,8 +8,6 @@ mod doctor;
 mod front_ends;
 mod log;
 mod swarm;
-#[cfg(test)]
-mod tests;
 
 use std::process::ExitCode;
 
@@ -18,6 +16,12 @@ use overlay_api::Instance;
 use overlay_api::client::agent_runs;
 use overlay_cli::args::{Cli, Command};
 use overlay_cli::{plugins, token_arg, usage};
+// Plain `cargo test` builds neither the end-to-end tests nor the benchmarks, and would report these as unused.
+#[cfg(test)]
+use {
+    hdrhistogram as _, overlay_bench as _, overlay_gossip_sim as _, overlay_lab as _,
+    portable_pty as _, proptest as _, tungstenite as _, vt100 as _,
+};
 
 /// Errors are one line on standard error.
 fn main() -> ExitCode {
