@@ -3,15 +3,18 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_lab::wait_until;
 
-use super::command::CONTAINER;
+use super::command::{CONTAINER, GATE_SUFFIX};
 use super::observe::{Snapshot, text};
 use super::stack::{Service, Stack, Volume};
 use super::swarm::Swarm;
 use crate::docker::swarm::bed::{EVENTUALLY, wait_slowly};
 use crate::docker::swarm::install::TIMEOUT;
+
+/// The end of the name of a migration's temporary network.
+const TEMPORARY_SUFFIX: &str = "-migration";
 
 /// The events during one command. They begin when it has created its first network.
 #[derive(Debug)]
@@ -31,8 +34,7 @@ pub struct Disturbance {
 pub enum Moment {
     /// This long after the first event.
     After(Duration),
-    /// When the previous networks are gone, and the first gate exists. The command is frozen meanwhile. If no gate
-    /// is seen, this is the end of the migration.
+    /// When the previous networks are gone, and the first gate exists. The command is frozen meanwhile.
     AtGate,
 }
 
@@ -43,36 +45,29 @@ impl Moment {
             sleep(*delay);
             return event();
         }
+        let manager = swarm.manager();
+        let has_gate = || manager.network_ids(GATE_SUFFIX).map(|ids| !ids.is_empty());
         wait_until("a gate, or the end", TIMEOUT, || {
-            has_network(swarm, "-gate") || !has_network(swarm, "-migration")
+            let temporaries = manager.network_ids(TEMPORARY_SUFFIX);
+            has_gate().unwrap_or(false) || temporaries.is_ok_and(|ids| ids.is_empty())
         })?;
-        let request = |verb| {
-            let path = format!("/containers/{CONTAINER}/{verb}");
-            swarm.manager().request("POST", &path)
-        };
-        // The command may have ended.
-        let is_frozen = request("pause")?.is_some();
-        let result = event();
-        if is_frozen {
-            request("unpause")?;
-        }
+        let request = |verb| manager.request("POST", &format!("/containers/{CONTAINER}/{verb}"));
+        request("pause")?.context("the command has ended without a gate")?;
+        let result = has_gate().and_then(|has_gate| {
+            ensure!(has_gate, "the command was not frozen at a gate");
+            event()
+        });
+        request("unpause")?;
         result
     }
-}
-
-/// Whether the name of one of Swarm's networks ends with `suffix`.
-fn has_network(swarm: &Swarm, suffix: &str) -> bool {
-    let networks = swarm.manager().networks().unwrap_or_default();
-    networks
-        .iter()
-        .any(|network| text(&network["Name"]).ends_with(suffix))
 }
 
 impl Disturbance {
     /// Causes the events, and checks that the other stack behaves as it would without a migration.
     pub fn cause(&self, swarm: &Swarm, stacks: &[Stack]) -> Result<()> {
         wait_until("the migration begins", EVENTUALLY, || {
-            has_network(swarm, "-migration")
+            let temporaries = swarm.manager().network_ids(TEMPORARY_SUFFIX);
+            temporaries.is_ok_and(|ids| !ids.is_empty())
         })?;
         let other = [self.other_stack()];
         let [db, app] = [0, 1].map(|index| other[0].services[index].name.as_str());

@@ -14,6 +14,8 @@ use crate::docker::swarm::install::TIMEOUT;
 
 /// The name of the container in which a command runs.
 pub const CONTAINER: &str = "command";
+/// The end of the name of a network that holds up the new tasks of finished services.
+pub const GATE_SUFFIX: &str = "-gate";
 
 /// One step of a round.
 pub struct Command {
@@ -141,23 +143,14 @@ impl KillPoint {
     /// Returns one string for each watched object, which changes with each event.
     fn poll(self, manager: &Api) -> Result<BTreeSet<String>> {
         Ok(match self {
-            Self::Gate => manager
-                .networks()?
-                .iter()
-                .filter(|network| text(&network["Name"]).ends_with("-gate"))
-                .map(|network| network["Id"].to_string())
-                .collect(),
+            Self::Gate => manager.network_ids(GATE_SUFFIX)?,
             Self::ServiceUpdate(_) => manager
                 .list("/services")?
                 .iter()
                 .filter(|service| !text(&service["Spec"]["Name"]).starts_with("overlay-dp"))
                 .map(|service| service["Spec"].to_string())
                 .collect(),
-            Self::NetworkRemoval => manager
-                .networks()?
-                .iter()
-                .map(|network| network["Id"].to_string())
-                .collect(),
+            Self::NetworkRemoval => manager.network_ids("")?,
             Self::Time(_) => BTreeSet::new(),
         })
     }

@@ -44,6 +44,8 @@ impl Round {
             .random_bool(0.55)
             .then(|| rng.random_range(0..actions.len()));
         let services = stacks.iter().flat_map(Stack::servers).count();
+        let mut all = stacks.iter().flat_map(|stack| &stack.services);
+        let has_gate = all.any(|service| service.is_one_shot);
         let commands = actions.into_iter().enumerate().map(|(index, action)| {
             let kill = (killed == Some(index)).then(|| kill_point(rng, &action, services));
             let is_busy = kill.is_none() && matches!(action, Action::Migrate { .. });
@@ -51,7 +53,8 @@ impl Round {
                 other: format!("seed{seed}-other{index}"),
                 redeployed: rng.random_range(0..stacks.len()),
                 moment: match rng.random_range(0..25_000) {
-                    21_000..23_000 if action.pauses() => Moment::AtGate,
+                    // A gate only exists for seconds, so a part of the delays stands for that moment.
+                    21_000..23_000 if has_gate && action.pauses() => Moment::AtGate,
                     delay => Moment::After(Duration::from_millis(delay)),
                 },
                 has_election: rng.random_bool(0.3),

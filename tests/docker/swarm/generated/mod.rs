@@ -35,6 +35,7 @@ use anyhow::{Context as _, ensure};
 use overlay_lab::setting;
 
 use super::install::with_nodes;
+use busy::Moment;
 use generate::Round;
 use swarm::Swarm;
 
@@ -70,4 +71,16 @@ fn stacks_behave_as_if_only_the_driver_had_changed() {
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
         Ok(())
     });
+}
+
+#[test]
+fn the_fixed_seeds_have_a_deployment_at_a_gate() {
+    let (mut seed, end, mut commands) = (FIRST_SEED, FIRST_SEED + SEEDS, Vec::new());
+    while seed < end {
+        let round = Round::generate(seed, end - seed);
+        seed += round.stacks.len() as u64;
+        commands.extend(round.commands);
+    }
+    let mut disturbances = commands.iter().flat_map(|command| &command.disturbance);
+    assert!(disturbances.any(|one| matches!(one.moment, Moment::AtGate)));
 }

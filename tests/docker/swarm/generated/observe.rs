@@ -1,6 +1,6 @@
 //! Snapshots of a swarm. They use Docker's API, because starting its CLI for each poll is too slow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -48,6 +48,14 @@ impl Api {
         let mut networks = self.list("/networks")?;
         networks.retain(|network| network["Scope"] == "swarm");
         Ok(networks)
+    }
+
+    /// Returns the ids of those of Swarm's networks whose names end with `suffix`.
+    pub fn network_ids(&self, suffix: &str) -> Result<BTreeSet<String>> {
+        let mut networks = self.networks()?;
+        networks.retain(|network| text(&network["Name"]).ends_with(suffix));
+        let ids = networks.iter().map(|network| network["Id"].to_string());
+        Ok(ids.collect())
     }
 }
 
