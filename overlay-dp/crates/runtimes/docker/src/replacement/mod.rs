@@ -36,7 +36,7 @@ pub use finished::Gate;
 pub use hazards::Method;
 use hazards::OneShot;
 pub use restart::{restart, review_restart};
-use saved::{Draft, Hold, NO_NODE, Pace, is_placeholder};
+use saved::{Draft, Hold, NO_NODE, Pace};
 pub use saved::{SAVED_LABEL, Saved};
 pub use workload::Workload;
 
@@ -124,10 +124,9 @@ impl Replacement<'_> {
             return Ok(Step::Done);
         };
         let is_paused = workload.service.update_status.is_paused();
-        let mut wanted = workload.history.iter().filter(|task| !task.is_stopping());
         if is_paused && self.insists {
             draft.saved.pace = Pace::Persistent;
-        } else if workload.lacks_tasks() || wanted.any(|task| is_placeholder(&task.spec)) {
+        } else if workload.lacks_tasks() || workload.has_placeholders() {
             // Another update would take the next task down as well.
             return Ok(Step::Done);
         } else if draft.saved.pace == Pace::All && workload.running_tasks().next().is_some() {

@@ -140,6 +140,12 @@ impl Workload {
         self.running_tasks().count() < self.desired_tasks()
     }
 
+    /// Whether it has placeholders. They outlast a pause until Swarm reacts, which it can't do without a quorum.
+    pub fn has_placeholders(&self) -> bool {
+        let mut wanted = self.history.iter().filter(|task| !task.is_stopping());
+        wanted.any(|task| is_placeholder(&task.spec))
+    }
+
     /// Whether all its tasks run, and Swarm has no more to replace. It leaves outdated ones in a paused update.
     pub fn is_settled(&self, is_current: impl Fn(&ServiceTask) -> bool) -> bool {
         let is_paused = self.service.update_status.is_paused();

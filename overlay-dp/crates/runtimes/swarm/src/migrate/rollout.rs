@@ -335,7 +335,8 @@ impl<'a> Rollout<'a> {
         if let Some(grace_period) = stopping.map(ServiceTask::grace_period).max() {
             return now - self.last_update > grace_period;
         }
-        let mut is_failing = service.current_tasks().count() < service.desired_tasks();
+        let mut is_failing = service.current_tasks().count() < service.desired_tasks()
+            && (!service.has_placeholders() || service.service.update_status.is_paused());
         for task in service.current_tasks() {
             let node = (task.slot == 0).then(|| task.node_id.clone());
             let starts = self

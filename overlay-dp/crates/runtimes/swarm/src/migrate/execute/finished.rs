@@ -102,11 +102,8 @@ impl Execution<'_> {
         warn(ended.await);
         let mut stand_ins = StandIns::default();
         for service in &services {
-            for task in service
-                .history
-                .iter()
-                .filter(|task| task.has_ended() && service.is_latest(task))
-            {
+            let ended = service.history.iter().filter(|task| task.has_ended());
+            for task in ended.filter(|task| service.is_latest(task)) {
                 let names = stand_ins.names.entry(task.node_id.clone()).or_default();
                 names.push(container_name(service.name(), task));
             }

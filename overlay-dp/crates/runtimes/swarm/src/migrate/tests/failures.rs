@@ -53,6 +53,27 @@ fn a_periodic_task_in_the_pause_delays_nothing_and_runs_once() {
     assert_eq!(all[0].spec().replicas(), Some(0));
 }
 
+#[test]
+fn clients_wait_for_a_database_whose_start_swarm_has_yet_to_begin() {
+    let (db, hops) = (service("db", &["b"], &[volume("data")]), hops());
+    let mut all = [db, service("web", &["a"], &[])];
+    for service in &mut all {
+        pass(service, &hops[..1], Stage::all(true)[0]);
+        service.history = from_value(json!([{
+            "Slot": 1, "DesiredState": "running", "Spec": service.spec().task_template,
+            "Status": {"State": "pending", "Err": "no suitable node"},
+        }]))
+        .unwrap();
+    }
+    assert_eq!(first_updates(&all, &hops[1..], Stage::Start), ["db"]);
+    pass(&mut all[0], &hops[1..], &[Stage::Start]);
+    assert!(first_updates(&all, &hops[1..], Stage::Start).is_empty());
+
+    // In a paused update, Swarm replaces no more placeholders.
+    all[0].service.update_status.state = "paused".to_owned();
+    assert_eq!(first_updates(&all, &hops[1..], Stage::Start), ["web"]);
+}
+
 /// When the stage that starts a service ends, in seconds, and whether it succeeds. Swarm replaces the service's
 /// task after each `lifetime`, or has given up without one. `update` is the state of its last update.
 fn end_of_start(patience: Patience, lifetime: Option<u64>, update: &str) -> (u64, bool) {
