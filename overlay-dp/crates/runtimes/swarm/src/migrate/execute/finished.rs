@@ -52,7 +52,8 @@ impl Execution<'_> {
         }
         let closed = Vec::from_iter(hops.iter().filter(|hop| !hop.to.is_allocated()).cloned());
         if !closed.is_empty() {
-            let mut services = self.read_services(&closed).await?;
+            let leg = self.leg(&closed);
+            let mut services = service::on_networks(client, &leg.networks(), &nodes).await?;
             services.retain(|service| self.has_gate(service, &nodes));
             eprintln!("marking the new tasks of {} as finished", names(&services));
             for service in &services {
