@@ -8,7 +8,7 @@ use overlay_docker_api::{
     Client, Node, ServiceSpec, ServiceTask, SwarmService, TaskState, parse_time,
 };
 
-use super::saved::{Draft, is_placeholder};
+use super::saved::{Draft, Pace, is_placeholder};
 use super::{Saved, Surveyed};
 
 /// Keeps the filter within the length of a URL.
@@ -144,6 +144,25 @@ impl Workload {
     pub fn has_placeholders(&self) -> bool {
         let mut wanted = self.history.iter().filter(|task| !task.is_stopping());
         wanted.any(|task| is_placeholder(&task.spec))
+    }
+
+    /// Whether tasks have ended without successors. Placeholders will get theirs, unless the update is paused.
+    pub fn has_gaps(&self) -> bool {
+        self.current_tasks().count() < self.desired_tasks()
+            && (!self.has_placeholders() || self.service.update_status.is_paused())
+    }
+
+    /// Whether Swarm has yet to create a global service's first task after a pause. No placeholder shows this.
+    pub fn awaits_first_task(&self, nodes: &[Node]) -> bool {
+        let is_resumed = |saved: Saved| saved.pace == Pace::All && saved.stopped.is_none();
+        let is_due = |task: &ServiceTask| {
+            let is_its_node = |node: &&Node| node.is_ready && node.id == task.node_id;
+            parse_time(&task.created_at) < parse_time(&self.service.updated_at)
+                && self.candidates(nodes).iter().any(is_its_node)
+        };
+        self.spec().replicas().is_none()
+            && Saved::of(self.spec()).is_some_and(is_resumed)
+            && self.history.first().is_some_and(is_due)
     }
 
     /// Whether all its tasks run, and Swarm has no more to replace. It leaves outdated ones in a paused update.

@@ -314,6 +314,7 @@ impl<'a> Rollout<'a> {
             }
             _ => {
                 !service.is_settled(is_current)
+                    || service.awaits_first_task(nodes)
                     || service.service.update_status.is_running() && !is_traefiks_turn
             }
         }
@@ -335,8 +336,7 @@ impl<'a> Rollout<'a> {
         if let Some(grace_period) = stopping.map(ServiceTask::grace_period).max() {
             return now - self.last_update > grace_period;
         }
-        let mut is_failing = service.current_tasks().count() < service.desired_tasks()
-            && (!service.has_placeholders() || service.service.update_status.is_paused());
+        let mut is_failing = service.has_gaps();
         for task in service.current_tasks() {
             let node = (task.slot == 0).then(|| task.node_id.clone());
             let starts = self
@@ -371,8 +371,7 @@ fn own_waits(service: &Workload) -> Duration {
 
 /// Whether Swarm has stopped replacing a service's failed tasks.
 fn is_given_up(service: &Workload) -> bool {
-    service.current_tasks().count() < service.desired_tasks()
-        && !service.service.update_status.is_running()
+    service.has_gaps() && !service.service.update_status.is_running()
 }
 
 fn describe_failure(service: &Workload) -> String {

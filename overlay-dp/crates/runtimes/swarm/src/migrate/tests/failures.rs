@@ -74,6 +74,35 @@ fn clients_wait_for_a_database_whose_start_swarm_has_yet_to_begin() {
     assert_eq!(first_updates(&all, &hops[1..], Stage::Start), ["web"]);
 }
 
+#[test]
+fn clients_wait_for_a_global_database_while_its_node_can_get_a_task() {
+    let global = ("Spec/Mode", json!({"Global": {}}));
+    let (db, hops) = (service("db", &["b"], &[volume("data"), global]), hops());
+    let mut all = [db, service("web", &["a"], &[])];
+    for service in &mut all {
+        pass(service, &hops[..1], Stage::all(true)[0]);
+    }
+    all[0].history.clear();
+    pass(&mut all[0], &hops[1..], &[Stage::Start]);
+    all[0].service.updated_at = "2027-01-01T00:01:00Z".to_owned();
+    let mut starts_web = |created_at: &str, is_ready| {
+        all[0].history = from_value(json!([{
+            "NodeID": "b", "CreatedAt": created_at, "DesiredState": "shutdown",
+            "Status": {"State": "shutdown"},
+        }]))
+        .unwrap();
+        let nodes = nodes().map(|node| Node { is_ready, ..node });
+        let mut rollout = Rollout::new(leg(&hops[1..]), Stage::Start, Patience::Strict);
+        let round = rollout.next_round(&all, &nodes, Duration::ZERO).unwrap();
+        assert!(!round.left.is_empty());
+        !round.updates.is_empty()
+    };
+    assert!(!starts_web("2027-01-01T00:00:00Z", true));
+    assert!(starts_web("2027-01-01T00:00:00Z", false));
+    // Swarm has created a task, and doesn't restart it.
+    assert!(starts_web("2027-01-01T00:01:00.5Z", true));
+}
+
 /// When the stage that starts a service ends, in seconds, and whether it succeeds. Swarm replaces the service's
 /// task after each `lifetime`, or has given up without one. `update` is the state of its last update.
 fn end_of_start(patience: Patience, lifetime: Option<u64>, update: &str) -> (u64, bool) {
