@@ -29,6 +29,8 @@ mod rules;
 mod stack;
 mod swarm;
 
+use std::iter;
+use std::ops::Range;
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
@@ -42,17 +44,27 @@ use swarm::Swarm;
 const FIRST_SEED: u64 = 356;
 const SEEDS: u64 = 20;
 
+/// The rounds that have the stacks of these seeds, each with its own seeds.
+fn rounds(mut seeds: Range<u64>) -> impl Iterator<Item = (Range<u64>, Round)> {
+    iter::from_fn(move || {
+        let first = seeds.start;
+        let round = (!seeds.is_empty()).then(|| Round::generate(first, seeds.end - first))?;
+        seeds.start += round.stacks.len() as u64;
+        Some((first..seeds.start, round))
+    })
+}
+
 #[test]
 fn stacks_behave_as_if_only_the_driver_had_changed() {
-    let mut seed = setting("OVERLAY_DP_FIRST_SEED").unwrap_or(FIRST_SEED);
-    let end = seed + setting("OVERLAY_DP_SEEDS").unwrap_or(SEEDS);
+    let first = setting("OVERLAY_DP_FIRST_SEED").unwrap_or(FIRST_SEED);
+    let end = first + setting("OVERLAY_DP_SEEDS").unwrap_or(SEEDS);
     with_nodes(setting("OVERLAY_DP_NODES").unwrap_or(2), |bed| {
         let swarm = Swarm::install(bed)?;
         let mut failures = Vec::new();
-        while seed < end {
-            let (round, started) = (Round::generate(seed, end - seed), Instant::now());
+        for (seeds, round) in rounds(first..end) {
+            let started = Instant::now();
             let outcome = round::run(&swarm, &round);
-            let count = round.stacks.len() as u64;
+            let (seed, count) = (seeds.start, round.stacks.len());
             let summary = format!(
                 "OVERLAY_DP_FIRST_SEED={seed} OVERLAY_DP_SEEDS={count}: {outcome} in {} s",
                 started.elapsed().as_secs()
@@ -61,10 +73,13 @@ fn stacks_behave_as_if_only_the_driver_had_changed() {
             if !outcome.violated.is_empty() {
                 failures.push(summary);
             }
-            seed += count;
-            if seed < end {
+            if seeds.end < end {
                 swarm.remove(&round.stacks).with_context(|| {
-                    format!("can't go on with seed {seed}\n{}", failures.join("\n"))
+                    format!(
+                        "can't go on with seed {}\n{}",
+                        seeds.end,
+                        failures.join("\n")
+                    )
                 })?;
             }
         }
@@ -75,12 +90,7 @@ fn stacks_behave_as_if_only_the_driver_had_changed() {
 
 #[test]
 fn the_fixed_seeds_have_a_deployment_at_a_gate() {
-    let (mut seed, end, mut commands) = (FIRST_SEED, FIRST_SEED + SEEDS, Vec::new());
-    while seed < end {
-        let round = Round::generate(seed, end - seed);
-        seed += round.stacks.len() as u64;
-        commands.extend(round.commands);
-    }
-    let mut disturbances = commands.iter().flat_map(|command| &command.disturbance);
+    let commands = rounds(FIRST_SEED..FIRST_SEED + SEEDS).flat_map(|(_, round)| round.commands);
+    let mut disturbances = commands.flat_map(|command| command.disturbance);
     assert!(disturbances.any(|one| matches!(one.moment, Moment::AtGate)));
 }
