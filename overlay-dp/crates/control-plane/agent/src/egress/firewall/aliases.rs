@@ -83,33 +83,23 @@ impl Stage {
             SubnetAlias::preferred(subnet).alias,
         );
         let any = of(family, Rule::new());
+        let (source, destination) = (Source(family), Destination(family));
         match self {
             Stage::Received => [
-                &[map(
-                    outside(tcp(family), Destination(family), clients),
-                    Source(family),
-                    subnet,
-                    alias,
-                )
-                .accept()][..],
-                &map_source(&any, subnet, alias),
-                &map_destination(&any, clients, subnet),
+                &[map(tcp_outside(destination, clients), source, subnet, alias).accept()][..],
+                &map_with_quote(&any, source, subnet, alias),
+                &map_with_quote(&any, destination, clients, subnet),
             ]
             .concat(),
             // The clients' aliases are only for replies. Otherwise they would lead around egress policies.
-            Stage::Opened => vec![within(any, Destination(family), subnet).discard()],
-            Stage::Shown => vec![map(any, Source(family), alias, subnet)],
-            Stage::Hidden => vec![map(any, Source(family), subnet, alias)],
-            Stage::Routed => vec![map(any, Destination(family), alias, subnet)],
+            Stage::Opened => vec![within(any, destination, subnet).discard()],
+            Stage::Shown => vec![map(any, source, alias, subnet)],
+            Stage::Hidden => vec![map(any, source, subnet, alias)],
+            Stage::Routed => vec![map(any, destination, alias, subnet)],
             Stage::Sent => [
-                &[within(
-                    outside(tcp(family), Source(family), subnet),
-                    Destination(family),
-                    subnet,
-                )
-                .accept()][..],
-                &map_destination(&any, alias, subnet),
-                &map_source(&any, subnet, clients),
+                &[within(tcp_outside(source, subnet), destination, subnet).accept()][..],
+                &map_with_quote(&any, destination, alias, subnet),
+                &map_with_quote(&any, source, subnet, clients),
             ]
             .concat(),
         }
@@ -150,17 +140,14 @@ pub fn add_to(table: &mut Table, rules: &Rules) {
 pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[IpNetwork]) {
     let family = Family::of(own.ip());
     let any = of(family, Rule::new());
+    let (source, destination) = (Source(family), Destination(family));
     let skip = |interface| Rule::new().is_not(interface, Value::name(ifname)).accept();
     // The host has given these aliases, and resolves them itself.
-    let of_host = within(
-        any.clone(),
-        Destination(family),
-        SubnetAlias::preferred(own).alias,
-    );
+    let of_host = within(any.clone(), destination, SubnetAlias::preferred(own).alias);
     let from_ordinary = others.iter().fold(tcp(family), |rule, other| {
-        rule.is_not(Source(family), other.ip().into())
+        rule.is_not(source, other.ip().into())
     });
-    let to_ordinary = outside(tcp(family), Destination(family), shadowed::aliases(family));
+    let to_ordinary = tcp_outside(destination, shadowed::aliases(family));
     let (mut received, mut sent) = (
         vec![from_ordinary.accept(), skip(InputName)],
         vec![to_ordinary.accept(), skip(OutputName), of_host.accept()],
@@ -168,14 +155,14 @@ pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[I
     for other in others {
         let alias = SubnetAlias::preferred(*other).alias;
         let udp = any.clone().is(Protocol, Value::protocol(PROTO_UDP));
-        received.push(map(udp, Source(family), *other, alias));
+        received.push(map(udp, source, *other, alias));
         let about_udp = any
             .clone()
             .is_icmp_error(family)
             .is(QuotedProtocol(family), Value::protocol(PROTO_UDP));
         received.push(map(about_udp, QuotedDestination(family), *other, alias));
-        received.extend(map_source(&any, other.ip().into(), alias));
-        sent.extend(map_destination(&any, alias, *other));
+        received.extend(map_with_quote(&any, source, other.ip().into(), alias));
+        sent.extend(map_with_quote(&any, destination, alias, *other));
     }
     add(
         table,
@@ -191,32 +178,15 @@ pub fn add_for_task(table: &mut Table, ifname: &str, own: IpNetwork, others: &[I
     );
 }
 
-/// Translates a packet's source. The packet that an ICMP error quotes went the other way.
-fn map_source(rule: &Rule, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
+/// Translates a packet's source or destination. The packet that an ICMP error quotes went the other way.
+fn map_with_quote(rule: &Rule, field: Field, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
     let family = Family::of(from.ip());
-    [
-        map(rule.clone(), Source(family), from, to),
-        map(
-            rule.clone().is_icmp_error(family),
-            QuotedDestination(family),
-            from,
-            to,
-        ),
-    ]
-}
-
-/// Same as [`map_source`], for a packet's destination.
-fn map_destination(rule: &Rule, from: IpNetwork, to: IpNetwork) -> [Rule; 2] {
-    let family = Family::of(from.ip());
-    [
-        map(rule.clone(), Destination(family), from, to),
-        map(
-            rule.clone().is_icmp_error(family),
-            QuotedSource(family),
-            from,
-            to,
-        ),
-    ]
+    let quoted = match field {
+        Source(_) => QuotedDestination(family),
+        _ => QuotedSource(family),
+    };
+    let error = rule.clone().is_icmp_error(family);
+    [(rule.clone(), field), (error, quoted)].map(|(rule, field)| map(rule, field, from, to))
 }
 
 fn map(rule: Rule, field: Field, from: IpNetwork, to: IpNetwork) -> Rule {
@@ -227,6 +197,6 @@ fn tcp(family: Family) -> Rule {
     of(family, Rule::new()).is(Protocol, Value::protocol(PROTO_TCP))
 }
 
-fn outside(rule: Rule, field: Field, subnet: IpNetwork) -> Rule {
-    rule.is_not_within(field, subnet.network(), subnet.mask())
+fn tcp_outside(field: Field, subnet: IpNetwork) -> Rule {
+    tcp(Family::of(subnet.ip())).is_not_within(field, subnet.network(), subnet.mask())
 }
