@@ -112,13 +112,13 @@ fn filter_arriving(table: &mut Table, rules: &Rules, needs: &Needs) {
     }
     if needs.aliases {
         // Docker doesn't check its containers' sources, so one could pass for a client that a policy admits.
-        let on_bridge = Rule::new().is(InputName, Value::name(GATEWAY_BRIDGE));
-        let forged = |family| {
-            of(family, on_bridge.clone()).is_not(ReversePathName, Value::name(GATEWAY_BRIDGE))
-        };
+        let bridge = || Value::name(GATEWAY_BRIDGE);
+        let forged = |family| of(family, Rule::new()).is_not(ReversePathName, bridge());
         // Link-local addresses have no route of their own, and aren't forwarded.
         let routable = |rule: Rule| rule.is_not(Source(Family::Ipv6), Value::prefix([0xfe]));
-        guard.extend([forged(Family::Ipv4), routable(forged(Family::Ipv6))].map(Rule::discard));
+        let checks = [forged(Family::Ipv4), routable(forged(Family::Ipv6))];
+        add(table, "from-bridge", None, checks.map(Rule::discard));
+        guard.push(Rule::new().is(InputName, bridge()).goto("from-bridge"));
     }
     guard.extend([from_elsewhere().accept(), to_loopback.discard()]);
     guard.extend(needs.aliases.then(|| Stage::Received.dispatch()));
