@@ -1,12 +1,12 @@
 //! Replaces addresses and ports in a parsed frame, and keeps its checksums correct.
 
 use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
-use aya_ebpf::helpers::{bpf_csum_diff, bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace};
+use aya_ebpf::helpers::{bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace};
 use overlay_common::checksum::fold;
 use overlay_common::conntrack::{Headers, Peer, Scratch};
 use overlay_common::counters::DropReason;
 use overlay_common::verdict::Frame as _;
-use overlay_common::wire::{Ip16, PROTO_UDP, ip_eq, unmap_v4};
+use overlay_common::wire::{Ip16, PROTO_UDP, ip_eq, unmap_v4, word};
 
 use crate::packet::{Packet, Skb, Xdp};
 use crate::verifier::{global_function, lent};
@@ -183,16 +183,9 @@ fn put_address<P: Packet>(
 /// addresses has no effect.
 #[inline(always)]
 fn difference(old: &Ip16, new: &Ip16) -> u32 {
-    // SAFETY: both point to 16 readable bytes, which the helper only reads.
-    unsafe {
-        bpf_csum_diff(
-            old.as_ptr().cast_mut().cast(),
-            16,
-            new.as_ptr().cast_mut().cast(),
-            16,
-            0,
-        ) as u32
-    }
+    let change = |at| u64::from(!word(old, at)) + u64::from(word(new, at));
+    let sum = change(0) + change(4) + change(8) + change(12);
+    (sum >> 16) as u32 + u32::from(sum as u16)
 }
 
 /// A frame whose checksums can be updated after a change.

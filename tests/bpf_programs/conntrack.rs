@@ -171,6 +171,36 @@ fn idle_connections_survive_churn() {
 }
 
 #[test]
+fn a_port_is_used_again_after_each_kind_of_end() {
+    for mut host in hosts() {
+        let why = host.why;
+        for port in [2000, 2002, 2004].repeat(3) {
+            // This fails if the server sees another port than the first time.
+            host.open(port);
+            assert_eq!(host.object.connections(), 1, "{why:?}");
+            host.close(port);
+            assert_eq!(host.object.connections(), 0, "{why:?}");
+        }
+    }
+}
+
+#[test]
+fn closed_connections_never_fill_the_queue() {
+    for mut host in hosts() {
+        // Below and above the fill level at which the queue moves faster.
+        for kept in 1..QUOTA {
+            host.open(2000 + 2 * kept);
+            for port in (10_000..).step_by(2).take(2 * CAPACITY as usize) {
+                host.open(port);
+                let count = host.object.connections();
+                assert_eq!(count, i64::from(kept) + 1, "{:?}", host.why);
+                host.close(port);
+            }
+        }
+    }
+}
+
+#[test]
 fn entries_expire_by_their_state_and_are_reclaimed() {
     for mut host in hosts() {
         let why = host.why;
@@ -183,8 +213,10 @@ fn entries_expire_by_their_state_and_are_reclaimed() {
         assert!(!host.server(2006, ACK), "{why:?}: closed");
         host.object.age_connections(DAY);
         assert!(!host.server(2002, ACK), "{why:?}: idle for six days");
-        // No packet of 2004 comes, but other traffic reclaims its entry.
+        // No packet of 2004 comes, but other traffic reclaims its entry. Each new connection checks two of the four.
         host.open(2008);
+        host.open(2010);
+        host.close(2010);
         assert!(host.server(2000, ACK), "{why:?}: idle for a day");
         assert_eq!(host.object.connections(), 2, "{why:?}");
     }

@@ -143,7 +143,8 @@ pub fn choose<T: Handshakes, S: Sockets>(
             scratch.update(table, Direction::Original);
             return Ok(Answer::Deliver);
         }
-        Syn::First if has_entry => table.remove(scratch),
+        // Busy clients reuse their ports, and an entry is cheaper to overwrite than to replace.
+        Syn::First if has_entry && !has_ended_at_target(scratch) => table.remove(scratch),
         Syn::First => {}
         Syn::Again => table.admit(scratch)?,
     }
@@ -157,6 +158,12 @@ pub fn choose<T: Handshakes, S: Sockets>(
     table.store(scratch);
     scratch.entry.peer.set(&scratch.target);
     Ok(Answer::Deliver)
+}
+
+/// Whether the entry is that of a finished connection to `scratch.target`.
+#[inline(always)]
+fn has_ended_at_target(Scratch { entry, target, .. }: &Scratch) -> bool {
+    entry.state.has_ended() && ip_eq(&entry.peer.ip, &target.ip)
 }
 
 /// Handles the parsed frame as a task's reply to its own connection, unless it `has_entry` as a client's.

@@ -100,12 +100,15 @@ pub fn find_free<C: Conntrack, S: Sockets>(
 }
 
 /// Whether the selected replies are those of a connection, or of another one's attempt that may yet succeed.
+/// A connection through a VIP may take over the replies of its finished predecessor.
 #[inline(always)]
 fn is_taken<C: Conntrack>(table: &C, scratch: &mut Scratch) -> bool {
-    table.find(scratch) || {
-        let (Key { kind, flow, .. }, own) = (&scratch.key, &scratch.flow);
-        let is_own = ip_eq(&flow.dst, &own.dst) && word(&flow.ports, 0) == word(&own.ports, 0);
-        *kind == Kind::SERVICE && scratch.entry.state.is_syn_sent() && !is_own
+    let is_found = table.find(scratch);
+    let (Key { kind, flow, .. }, own, entry) = (&scratch.key, &scratch.flow, &scratch.entry);
+    let is_own = ip_eq(&flow.dst, &own.dst) && word(&flow.ports, 0) == word(&own.ports, 0);
+    match is_found {
+        true => !(is_own && entry.state.has_ended() && !ip_eq(&entry.peer.ip, &own.dst)),
+        false => *kind == Kind::SERVICE && entry.state.is_syn_sent() && !is_own,
     }
 }
 

@@ -26,9 +26,9 @@ use crate::atomic::add;
 use crate::maps::{Maps, aligned, port_flags};
 use crate::verifier::Admission;
 
-/// Tickets to check for each new one. With four, those of closed connections take up at most a
-/// quarter of the queue.
-const SWEEP_PER_TICKET: u32 = 4;
+/// Tickets to check for each new one. With two, those of closed connections take up at most half of
+/// the queue. A table that is an eighth full checks twice as many, which leaves them a quarter.
+const SWEEP_PER_TICKET: u32 = 2;
 /// Tickets to check before a connection is refused.
 const SWEEP_WHEN_FULL: u32 = 32;
 
@@ -93,6 +93,10 @@ pub fn update(key: &Key, entry: &Entry) -> bool {
 #[inline(always)]
 pub fn insert(key: &Key, entry: &mut Entry) -> bool {
     sweep(SWEEP_PER_TICKET);
+    let is_crowded = |count: &i64| *count >= i64::from(OVL_CT_CAPACITY.load() / 8);
+    if OVL_CT_COUNT.get(0).is_some_and(is_crowded) {
+        sweep(SWEEP_PER_TICKET);
+    }
     if room(key).is_err() {
         return false;
     }

@@ -190,7 +190,8 @@ extern "C" fn ovl_ct_read(scratch: *mut Scratch) -> bool {
     let found = unsafe {
         let settled = match key.flow.is_tcp() {
             true => established::get(key),
-            false => OVL_CT_ANSWERED.get(key),
+            // Keeps the two lookups apart. The kernel only inlines one that is always for the same map.
+            false => core::hint::black_box(OVL_CT_ANSWERED.get(key)),
         };
         settled.or_else(|| OVL_CT_TRANSIENT.get(key))
     };
