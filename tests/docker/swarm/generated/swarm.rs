@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Background, Dockerd, IMAGE, Registry};
@@ -166,9 +166,12 @@ impl<'a> Swarm<'a> {
         let frozen = signal(Signal::STOP);
         std::thread::sleep(ELECTION_TIMEOUT);
         signal(Signal::CONT).and(frozen)?;
+        let thawed = Instant::now();
         wait_slowly("Swarm has a leader", || {
             self.docker("node ls").map(|_| true)
-        })
+        })?;
+        println!("the election took {} s", thawed.elapsed().as_secs());
+        Ok(())
     }
 
     /// Waits until all servers run and nothing is being updated. Returns that state.

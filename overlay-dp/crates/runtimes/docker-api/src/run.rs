@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use hyper::Method;
 use overlay_api::http;
-
 use tokio::time::timeout;
 
 use crate::client::{Client, Kind, LIMIT, check, escape};

@@ -128,7 +128,8 @@ async fn connect(socket: &Path) -> Result<Client> {
 /// Same as [`connect`], for a command that must not leave its work half done because Swarm elects another leader.
 async fn connect_across_elections(socket: &Path) -> Result<Client> {
     let mut client = connect(socket).await?;
-    client.election_timeout = REACTION_TIMEOUT;
+    // Each round of an election takes up to 20 s, and may end in a split vote. Undoing the work needs a leader too.
+    client.election_timeout = 3 * REACTION_TIMEOUT;
     Ok(client)
 }
 
