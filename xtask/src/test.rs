@@ -22,8 +22,9 @@ const ALL_PROGRAMS: [&str; 3] = ["--lib", "--bins", "--test=*"];
 /// The programs whose tests close and reuse sockets or namespaces while others start processes. Until its `exec`,
 /// a child has a copy of every thread's descriptors, so these tests can't share a process.
 const ONE_PROCESS_EACH: [&str; 4] = ["host", "overlay_host", "kernel", "overlay_docker_api"];
-/// Labs can outnumber the CPUs, because they mostly wait.
-const LABS_FOR_EACH_CORE: usize = 4;
+/// Labs can outnumber the CPUs, because they often wait. But the verifier takes a second or two of CPU time at each
+/// start of an agent, so more labs only make each other miss their time limits.
+const LABS_FOR_EACH_CORE: usize = 3;
 
 /// Runs the unit tests. Returns whether they have passed.
 ///
@@ -62,17 +63,18 @@ pub fn basic() -> Result<bool> {
         || build_end_to_end(&[MANUAL, BASIC, SLOW].concat()),
     )?;
     let labs = basic_jobs(&end_to_end, &names);
-    // The labs mostly wait, so the other programs are compiled and run meanwhile.
-    let (mut tally, libraries) = timed("running the tests", || {
+    // The compiler takes the place of one lab on each core. The libraries' tests wait for the labs, because their
+    // many busy threads would leave those too little CPU time.
+    let (mut tally, libraries) = timed("running the labs", || {
         side_by_side(
-            || libtest::run(labs, concurrent_labs()),
-            || {
-                let jobs = library_jobs(&ALL_PROGRAMS)?.into_iter().map(Job::with_root);
-                anyhow::Ok(libtest::run(jobs.collect(), cores()))
-            },
+            || libtest::run(labs, concurrent_labs() - cores()),
+            || library_jobs(&ALL_PROGRAMS),
         )
     });
-    tally += libraries?;
+    let libraries = libraries?.into_iter().map(Job::with_root).collect();
+    tally += timed("running the libraries' tests", || {
+        libtest::run(libraries, cores())
+    });
     if is_root() {
         overlay_lab::remove_stale();
     }
