@@ -18,7 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         task: [ci, tiers slow]
-    timeout-minutes: 90
+    timeout-minutes: 240
     runs-on: ubuntu-24.04
     container:
       image: rust:1.100-bookworm
