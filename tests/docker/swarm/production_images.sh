@@ -34,7 +34,7 @@ image redis 'redis-server redis-cli timeout sh sleep touch' -c 'CMD ["redis-serv
 # The shell brings the dynamic loader, which ldd doesn't list for Traefik.
 image traefik:v3.7 'traefik sh' -c 'ENTRYPOINT ["traefik"]'
 
-for tag in 0.9.0 next; do
+for tag in 0.10.0 next; do
     container=$(docker create -l "version=$tag" "$registry/overlay-dp")
     docker commit "$container" "$registry/overlay-dp:$tag"
     docker rm "$container"

@@ -22,7 +22,7 @@ use super::token::TokenCommand;
     name = "overlay-dp",
     version,
     after_help = "Examples:
-  manager# overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0
+  manager# overlay-dp swarm install --image registry.example.com/overlay-dp:0.10.0
   manager# overlay-dp swarm migrate shop_default
   manager# overlay-dp trace shop_web db --port 5432
 

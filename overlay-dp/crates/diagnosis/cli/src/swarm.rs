@@ -45,8 +45,8 @@ pub enum SwarmCommand {
         are. With another image or other options, replaces one agent at a time, and stops at the first failure.
 
 Examples:
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0
-  overlay-dp swarm install --image registry.example.com/overlay-dp:0.9.0 -- --metrics"
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.10.0
+  overlay-dp swarm install --image registry.example.com/overlay-dp:0.10.0 -- --metrics"
     )]
     Install(InstallArgs),
     /// Show each node's agent, version and findings, the networks, and unfinished migrations
