@@ -2,11 +2,11 @@
 
 use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use aya_ebpf::helpers::{bpf_csum_update, bpf_l3_csum_replace, bpf_l4_csum_replace};
-use overlay_common::checksum::fold;
+use overlay_common::checksum::{difference, fold};
 use overlay_common::conntrack::{Headers, Peer, Scratch};
 use overlay_common::counters::DropReason;
 use overlay_common::verdict::Frame as _;
-use overlay_common::wire::{Ip16, PROTO_UDP, ip_eq, unmap_v4, word};
+use overlay_common::wire::{Ip16, PROTO_UDP, ip_eq, unmap_v4};
 
 use crate::packet::{Packet, Skb, Xdp};
 use crate::verifier::{global_function, lent};
@@ -155,7 +155,8 @@ fn replace_address<P: Rewrite>(
         End::Source => &headers.flow.src,
         End::Destination => &headers.flow.dst,
     };
-    let difference = fold(difference(old, new)).into();
+    // The prefix of IPv4-mapped addresses cancels out.
+    let difference = difference(old, new).into();
     if headers.is_v4() {
         packet.mend_header_sum(headers.ip_at as usize + 10, difference)?;
     }
@@ -177,15 +178,6 @@ fn put_address<P: Packet>(
         (false, End::Source) => packet.store_at(at + 8, ip),
         (false, End::Destination) => packet.store_at(at + 24, ip),
     }
-}
-
-/// The difference between the sums of the addresses' 16-bit words. The prefix of IPv4-mapped
-/// addresses has no effect.
-#[inline(always)]
-fn difference(old: &Ip16, new: &Ip16) -> u32 {
-    let change = |at| u64::from(!word(old, at)) + u64::from(word(new, at));
-    let sum = change(0) + change(4) + change(8) + change(12);
-    (sum >> 16) as u32 + u32::from(sum as u16)
 }
 
 /// A frame whose checksums can be updated after a change.

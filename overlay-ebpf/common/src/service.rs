@@ -144,7 +144,7 @@ pub fn choose<T: Handshakes, S: Sockets>(
             return Ok(Answer::Deliver);
         }
         // Busy clients reuse their ports, and an entry is cheaper to overwrite than to replace.
-        Syn::First if has_entry && !has_ended_at_target(scratch) => table.remove(scratch),
+        Syn::First if has_entry && !source_port::is_predecessor(scratch) => table.remove(scratch),
         Syn::First => {}
         Syn::Again => table.admit(scratch)?,
     }
@@ -158,12 +158,6 @@ pub fn choose<T: Handshakes, S: Sockets>(
     table.store(scratch);
     scratch.entry.peer.set(&scratch.target);
     Ok(Answer::Deliver)
-}
-
-/// Whether the entry is that of a finished connection to `scratch.target`.
-#[inline(always)]
-fn has_ended_at_target(Scratch { entry, target, .. }: &Scratch) -> bool {
-    entry.state.has_ended() && ip_eq(&entry.peer.ip, &target.ip)
 }
 
 /// Handles the parsed frame as a task's reply to its own connection, unless it `has_entry` as a client's.
@@ -200,22 +194,6 @@ fn choose_port<C: Conntrack, S: Sockets>(
         table.set_tracks_direct(port);
     }
     source_port::allocate(table, sockets, scratch, port)
-}
-
-/// Whether the parsed frame from `port` is for a task, but its open connection belongs to the one in
-/// `scratch.entry.peer`. Release 0.8.0 leaves such connections at published ports.
-#[inline(always)]
-pub fn is_moved<T: Handshakes>(tables: &T, scratch: &mut Scratch, port: u32) -> bool {
-    scratch.select(port, Kind::SERVICE);
-    let is_moved = is_balanced(scratch)
-        && !scratch.packet.is_syn()
-        && tables.conntrack().find(scratch)
-        && !ip_eq(&scratch.entry.peer.ip, &scratch.flow.dst)
-        && tables.has_task(scratch, 0, true);
-    if is_moved {
-        scratch.update(tables.conntrack(), Direction::Original);
-    }
-    is_moved
 }
 
 /// Leaves the first task for the parsed frame's flow in `scratch.target`, or returns false if there is none.

@@ -100,16 +100,23 @@ pub fn find_free<C: Conntrack, S: Sockets>(
 }
 
 /// Whether the selected replies are those of a connection, or of another one's attempt that may yet succeed.
-/// A connection through a VIP may take over the replies of its finished predecessor.
 #[inline(always)]
 fn is_taken<C: Conntrack>(table: &C, scratch: &mut Scratch) -> bool {
     let is_found = table.find(scratch);
     let (Key { kind, flow, .. }, own, entry) = (&scratch.key, &scratch.flow, &scratch.entry);
     let is_own = ip_eq(&flow.dst, &own.dst) && word(&flow.ports, 0) == word(&own.ports, 0);
     match is_found {
-        true => !(is_own && entry.state.has_ended() && !ip_eq(&entry.peer.ip, &own.dst)),
+        true => !(is_own && is_predecessor(scratch)),
         false => *kind == Kind::SERVICE && entry.state.is_syn_sent() && !is_own,
     }
+}
+
+/// Whether the parsed frame's own entry is that of a finished connection through a VIP to `scratch.target`. A new
+/// connection may take over that entry and its replies.
+#[inline(always)]
+pub fn is_predecessor(scratch: &Scratch) -> bool {
+    let (entry, task) = (&scratch.entry, &scratch.target.ip);
+    entry.state.has_ended() && ip_eq(&entry.peer.ip, task) && !ip_eq(task, &scratch.flow.dst)
 }
 
 /// Keeps the direct connection of the parsed frame from `port` apart from translated ones. Returns

@@ -166,8 +166,6 @@ extern "C" fn ovl_ct_find(scratch: *mut Scratch) -> bool {
         if !ovl_ct_read(scratch) || !scratch.entry.peer.is_source_of(&replies.flow) {
             return false;
         }
-        // An entry that release 0.8.0 has taken over from older maps may lack it.
-        copy_mac(&mut scratch.entry.vip_mac, &vip.mac);
     }
     if scratch.entry.has_expired(&scratch.key.flow, Maps.now()) {
         ovl_ct_remove(scratch);

@@ -105,10 +105,6 @@ pub fn choose_task<P: Hook>(packet: &P, decision: &mut Decision<'_>) -> Origin {
     let ifindex = packet.ifindex();
     let balanced = match *verdict {
         Verdict::Balance { vni } => balance(packet, vni, ifindex),
-        // Only the router's frames have marks.
-        _ if packet.mark() != 0 && verdict.task_network() != 0 && Maps.tracks_direct(ifindex) => {
-            follow_move(packet, verdict.task_network())
-        }
         _ => Balanced::No,
     };
     match balanced {
@@ -175,7 +171,10 @@ global_function!(
                 Mark::parse(packet.mark()).is_some() && source_port::is_router(&Maps, port);
             let mark = if is_published { packet.mark() } else { 0 };
             let balanced = match service::choose(&Maps, &Kernel(packet), scratch, (port, mark))? {
-                Answer::Deliver if !scratch.is_from_peer() => return send_to_peer(packet, scratch),
+                Answer::Deliver if !scratch.is_from_peer() => {
+                    packet.store_at(0, &scratch.entry.peer.mac)?;
+                    return translate(packet, scratch, End::Destination).map(|()| Balanced::Sent);
+                }
                 Answer::Deliver => Balanced::Back,
                 Answer::Redispatch => Balanced::Turned,
                 Answer::Reset => return Ok(Balanced::Turned),
@@ -193,17 +192,6 @@ global_function!(
         balanced.map_or(Balanced::Failed, Balanced::of)
     }
 
-    /// See [`service::is_moved`].
-    fn follow_move<P: Hook>(packet: &mut P, vni: u32) -> Balanced {
-        let followed = with_parsed(packet, vni, |packet, scratch| {
-            match service::is_moved(&Maps, scratch, packet.ifindex()) {
-                true => send_to_peer(packet, scratch),
-                false => Ok(Balanced::No),
-            }
-        });
-        followed.map_or(Balanced::Failed, Balanced::of)
-    }
-
     /// Counts the connection of a balanced SYN as denied. A policy on this host has dropped it.
     pub fn count_denial<P: Hook>(packet: &mut P) -> bool {
         let vni = Maps.port(packet.ifindex()).map_or(0, |port| port.vni);
@@ -218,12 +206,6 @@ global_function!(
         counted.is_some()
     }
 );
-
-#[inline(always)]
-fn send_to_peer<P: Hook>(packet: &mut P, scratch: &mut Scratch) -> Result<Balanced, DropReason> {
-    packet.store_at(0, &scratch.entry.peer.mac)?;
-    translate(packet, scratch, End::Destination).map(|()| Balanced::Sent)
-}
 
 global_function!(
     /// Restores the VIP as the source of a reply to `port`, if the connection goes through one. Returns
