@@ -2,7 +2,7 @@
 //! leader's lease. Beyond the timeouts for a LAN, managers that are far apart wait longer: the
 //! leader's messages take longer to repeat, and so do votes. The same goes for managers that
 //! [lag](crate::lag). Others wait no longer.
-//! After the wait, a manager must also win a [pre-vote](crate::pre_vote).
+//! Only a leader with a majority keeps a manager waiting. After the wait, a manager must also win a [pre-vote](crate::pre_vote).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Core {
             let distances = others.map(|id| self.call.round_trip(id));
             let farthest = distances.max().unwrap_or_default();
             *self.distance.lock() = farthest;
-            let heard = self.heard.lock().map(|(when, _)| when);
+            let heard = self.last_heard_leader();
             let (now, random) = (Instant::now(), rand::random());
             let over = patience.is_over(metrics.vote, heard, farthest, now, random);
             // The pre-vote begins before the timeout is over, so that it delays no election. After this
@@ -81,10 +81,17 @@ impl Core {
             .await;
     }
 
-    /// Whether this manager is a voter that may lead, and doesn't lead yet.
+    /// Whether this manager is a voter that may lead, and doesn't lead yet. A voter whose removal is not committed
+    /// still counts, because it may be the only one with that entry (Ongaro's dissertation, section 4.2.2).
     fn may_stand(&self, metrics: &Metrics) -> bool {
-        let mut voters = metrics.membership_config.voter_ids();
-        !metrics.state.is_leader() && voters.any(|id| id == self.me.0) && self.may_lead(metrics)
+        let memberships = [
+            &metrics.membership_config,
+            &metrics.committed_membership_config,
+        ];
+        !metrics.state.is_leader()
+            && memberships
+                .into_iter()
+                .any(|membership| self.may_lead(membership, metrics))
     }
 }
 

@@ -305,12 +305,21 @@ impl Core {
         metrics.membership_config.voter_ids().eq([self.me.0])
     }
 
+    /// Whether this manager has a vote in `membership`, and may lead.
+    ///
     /// An old snapshot may name this manager as it was before it lost its file, even as the only
     /// voter. That member's vote isn't this one's. Nor can it lead while it lacks entries.
-    pub fn may_lead(&self, metrics: &Metrics) -> bool {
-        let membership = metrics.membership_config.membership();
-        membership.get_node(&self.me.0) == Some(&self.file.store())
+    pub fn may_lead(&self, membership: &StoredMembership, metrics: &Metrics) -> bool {
+        membership.voter_ids().any(|id| id == self.me.0)
+            && membership.membership().get_node(&self.me.0) == Some(&self.file.store())
             && self.file.lost(metrics.last_log_index).is_none()
+    }
+
+    /// When another manager last said that it leads a majority. A leader without one must delay no
+    /// election, or the followers that still hear it would keep the others from a majority too.
+    pub fn last_heard_leader(&self) -> Option<Instant> {
+        let (when, leader) = (*self.led.lock())?;
+        (leader != self.me).then_some(when)
     }
 
     /// Whether this manager leads a majority.

@@ -70,9 +70,8 @@ impl Core {
                 }
                 // openraft's lease is far too long for this, see `LEASE` in `timings`. It is waived
                 // for a request that names the current vote.
-                let heard = *self.heard.lock();
-                let is_led =
-                    heard.is_some_and(|(when, _)| when.elapsed() < self.timings.election.1);
+                let heard = self.last_heard_leader();
+                let is_led = heard.is_some_and(|when| when.elapsed() < self.timings.election.1);
                 let ask = VoteRequest {
                     leadership_transfer_from: (!is_led).then_some(metrics.vote),
                     ..VoteRequest::new(ask.vote, ask.last_log_id)

@@ -17,7 +17,11 @@ const MAX_BACKOFF: u32 = 4;
 /// Added to openraft's maximum election timeout, which is also its leader's lease. A leader refuses
 /// commands unless a majority has answered a message sent within the lease, so with a timeout for a
 /// LAN, far or slow managers could never agree on one. This outlasts every [`Timings::quorum_window`].
-/// No read relies on the lease, and this crate times [elections](crate::election) itself.
+/// This crate times [elections](crate::election) itself, and grants votes long before this lease ends.
+///
+/// So two of openraft's features must not be used. With `ReadPolicy::LeaseRead`, a leader that is cut off would serve
+/// stale reads for an hour after its successor's election. `transfer_leader` makes the leader refuse commands until
+/// its successor leads or an election timeout has passed, which is up to an hour as well.
 const LEASE: Duration = Duration::from_hours(1);
 
 /// How long managers wait for each other if they are close, and how long the log gets. Must be the

@@ -9,6 +9,7 @@ mod crash;
 mod damage;
 mod far;
 mod hostile;
+mod partitions;
 mod released;
 mod requests;
 mod rollback;

@@ -93,6 +93,11 @@ impl Net {
         }
     }
 
+    /// Cuts one direction of a link.
+    pub fn mute(&self, from: u64, to: u64) {
+        self.cut.lock().unwrap().insert((HostId(from), HostId(to)));
+    }
+
     pub fn make_old(&self, id: u64) {
         self.old.lock().unwrap().insert(HostId(id));
     }
