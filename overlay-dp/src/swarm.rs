@@ -112,9 +112,8 @@ async fn run_command(
                 subnet: args.data_path_subnet,
                 is_dry_run: args.dry_run,
                 with_registry_auth: args.with_registry_auth,
-                consent: args.consent.into(),
             };
-            overlay_swarm::install(socket, instance, installation).await
+            overlay_swarm::install(socket, installation).await
         }
         SwarmCommand::Status { wait, timeout } => {
             let limit = if wait { timeout } else { Duration::ZERO };

@@ -52,6 +52,7 @@ fn the_way_back_needs_no_agent() {
             .docker("exec overlay-dp overlay-dp container ls")?;
         ensure!(listed.contains("::2"), "no IPv6: {listed}");
         a_restart_keeps_the_data(bed, image)?;
+        a_failed_restart_is_reported(bed, image, shared.path())?;
         cloud::deploy(bed)?;
 
         bed.docker(2)
@@ -67,7 +68,8 @@ fn the_way_back_needs_no_agent() {
         says(
             &refused,
             &[
-                "only with --accept unchecked: firewalls were not checked",
+                "firewalls were not checked",
+                "this risk: --accept unchecked",
                 "'readme_web' runs 0 of 1",
             ],
         )?;
@@ -190,6 +192,33 @@ fn closed_ports_are_found(bed: &Bed, image: &str) -> Result<()> {
         swarm(bed, image, &format!("migrate --to {to} safe"))?.fails_with(&[words])?;
         bed.lab.router().run(&format!("iptables -D {rule}"))?;
         bed.docker(2).docker("network rm safe")?;
+    }
+    Ok(())
+}
+
+/// The new task fails while a file exists, and Swarm rolls the restart back or pauses it. The next restart works.
+fn a_failed_restart_is_reported(bed: &Bed, image: &str, shared: &Path) -> Result<()> {
+    let (docker, marker) = (bed.docker(1), shared.join("broken"));
+    for (action, error) in [
+        ("rollback", "Swarm has rolled the restart back"),
+        ("pause", "Swarm has paused the restart"),
+    ] {
+        let options = format!(
+            "--constraint node.id=={} --mount type=bind,src={},dst=/shared,ro --update-order start-first \
+             --update-failure-action {action} --update-monitor 10s --stop-grace-period 0s",
+            bed.node_id(1)?,
+            shared.display()
+        );
+        let command = format!("[ ! -e /shared/broken ] && {SERVER}");
+        bed.service(action, &options, &[], &command)?;
+        let first = bed.task(1, action)?;
+        let restart = format!("restart --accept faults {action}");
+        fs::write(&marker, "")?;
+        swarm(bed, image, &restart)?.fails_with(&[error, "docker service ps"])?;
+        fs::remove_file(&marker)?;
+        swarm(bed, image, &restart)?.ok()?;
+        ensure!(bed.task(1, action)? != first, "{action}");
+        docker.docker(&format!("service rm {action}"))?;
     }
     Ok(())
 }

@@ -142,7 +142,7 @@ fn deploy(bed: &Bed) -> Result<()> {
         Ok(docker.docker("service ls -f name=web")?.contains("1/1"))
     })?;
     let refusal = migrate(bed, "--pause --force")?;
-    refusal.fails_with(&["only with --accept unpinned-data", "'db' has data on"])?;
+    refusal.fails_with(&["this risk: --accept unpinned-data", "'db' has data on"])?;
     ensure!(!docker.docker("network ls")?.contains("migration"));
     let (_, remedy) = refusal
         .stderr
@@ -196,7 +196,7 @@ fn other_rules_are_compared(bed: &Bed) -> Result<()> {
         let plan = migrate(bed, "--dry-run")?.stderr;
         let line = plan.lines().last().unwrap_or_default();
         ensure!(
-            line.contains("only with --accept firewall") && line.contains("--ctorigdstport 8081"),
+            line.contains("this risk: --accept firewall") && line.contains("--ctorigdstport 8081"),
             "{rules}: {plan}"
         );
         let remedy = line
@@ -230,7 +230,7 @@ fn ufw_would_open_a_port(bed: &Bed) -> Result<String> {
     let line = refused.stderr.lines().last().unwrap_or_default();
     ensure!(
         [
-            "only with --accept firewall",
+            "this risk: --accept firewall",
             "host2",
             "DOCKER-USER",
             "port 8081/tcp"

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 /// A kind of risk, as `--accept` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum RiskKind {
-    /// Policies and overlay-dp.bind labels end, or policies close a published port
+    /// Policies and overlay-dp.bind labels end
     Policies,
     /// Services, agents or managers are failing, so the outage may be longer
     Faults,

@@ -186,7 +186,7 @@ pub struct InstallArgs {
     /// Only check the nodes, and say what would change
     #[arg(long)]
     pub dry_run: bool,
-    /// The accepted risks
+    /// The accepted risks. An installation has none, and scripts may still name some.
     #[command(flatten)]
     pub consent: ConsentArgs,
     /// Options of 'attach' for all agents [default: those of the last installation]

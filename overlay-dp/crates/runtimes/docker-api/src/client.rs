@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::daemon::{Activation, Daemon};
 use crate::events::Events;
+use crate::stopwatch::{Pauses, Stopwatch};
 
 /// While a container starts, Docker delays replies about it until it has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,6 +93,7 @@ pub struct Client {
     pub registry_auth: Option<String>,
     /// How long a request waits for Swarm to elect a leader. By default it fails at once.
     pub election_timeout: Duration,
+    elections: Mutex<Pauses>,
 }
 
 /// Major and minor version, as in `1.44`.
@@ -115,6 +117,7 @@ impl Client {
             uses_newest_version: false,
             registry_auth: None,
             election_timeout: Duration::ZERO,
+            elections: Mutex::default(),
         }
     }
 
@@ -236,9 +239,21 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(u16, Bytes)> {
+        self.change_within(REQUEST_TIMEOUT, method, path, body)
+            .await
+    }
+
+    /// Sends a request, and repeats it during an election. Each attempt may take as long as `limit`.
+    pub(crate) async fn change_within(
+        &self,
+        limit: Duration,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(u16, Bytes)> {
         let started = Instant::now();
         loop {
-            let asked = timeout(REQUEST_TIMEOUT, self.exchange(method.clone(), path, body)).await;
+            let asked = timeout(limit, self.exchange(method.clone(), path, body)).await;
             let is_election = match &asked {
                 Ok(Ok((500.., response))) => {
                     let text = String::from_utf8_lossy(response);
@@ -259,8 +274,14 @@ impl Client {
         let has_time = started.elapsed() < self.election_timeout;
         if has_time {
             sleep(ELECTION_POLL_INTERVAL).await;
+            self.elections.lock().add(started, Instant::now());
         }
         has_time
+    }
+
+    /// Starts to measure the time in which this client's requests don't wait for an election.
+    pub fn stopwatch(&self) -> Stopwatch<'_> {
+        Stopwatch::start(&self.elections)
     }
 
     pub(crate) async fn exchange(

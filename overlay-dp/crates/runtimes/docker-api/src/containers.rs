@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
 use hyper::Method;
@@ -13,6 +14,9 @@ use crate::client::{Client, Filters, Kind, check};
 use crate::networks::InNetwork;
 use crate::object::{Labels, Named, null_as_default};
 use crate::service_spec::Mount;
+
+/// How long Docker may take to start or stop a container. On a busy node, that takes longer than other requests.
+const CONTROL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A container, as in `docker inspect`.
 #[derive(Debug, Default, Deserialize)]
@@ -186,7 +190,8 @@ impl Client {
     /// Has Docker `start`, `stop` or `kill` a container. Starting a running one succeeds.
     pub async fn control(&self, id: &str, command: &str) -> Result<()> {
         let path = format!("/containers/{id}/{command}");
-        let (status, body) = self.change(Method::POST, &path, None).await?;
+        let request = self.change_within(CONTROL_TIMEOUT, Method::POST, &path, None);
+        let (status, body) = request.await?;
         check(status, &body)
     }
 

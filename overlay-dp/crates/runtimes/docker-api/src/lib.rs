@@ -22,6 +22,7 @@ mod run;
 mod service_spec;
 mod services;
 mod shutdown;
+mod stopwatch;
 mod swarm;
 mod tasks;
 pub mod worker;
@@ -38,6 +39,7 @@ pub use object::{Labels, Named, Version, parse_time};
 pub use run::{LogConfig, NewContainer, NewHostConfig, Output};
 pub use service_spec::*;
 pub use services::{SwarmService, TaskCounts, UpdateStatus};
+pub use stopwatch::Stopwatch;
 pub use swarm::{Info, NodeState, SwarmInfo};
 pub use tasks::{ServiceTask, TaskState};
 

@@ -107,10 +107,7 @@ impl Client {
         let run = async {
             let path = format!("/containers/{id}/attach?stream=1&stdout=1&stderr=1");
             let stream = self.send(Method::POST, &path, None).await?;
-            // On a busy node, the start alone may take longer than other requests.
-            let path = format!("/containers/{id}/start");
-            let (status, body) = self.exchange(Method::POST, &path, None).await?;
-            check(status, &body)?;
+            self.control(id, "start").await?;
             Ok(Output::decode(
                 &http::read(stream, LIMIT, "Docker's").await?,
             ))

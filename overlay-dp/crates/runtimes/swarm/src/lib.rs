@@ -38,7 +38,7 @@ mod work;
 
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::Instance;
@@ -138,20 +138,22 @@ async fn wait_for_agent(
     client: &Client,
     setting: fn(Settings) -> Option<String>,
 ) -> Result<String> {
-    let what = "an agent of this release on a host that is a manager of both the swarm and the \
-                cluster (see 'overlay-dp status' and 'overlay-dp host promote')";
-    wait(REACTION_TIMEOUT, async || {
+    let what = "an agent of this release that reaches Docker, on a host that is a manager of both the swarm \
+                and the cluster (see 'overlay-dp status' and 'overlay-dp host promote')";
+    wait(client, REACTION_TIMEOUT, async || {
         Ok(setting(Settings::read(client).await?).ok_or_else(|| what.to_owned()))
     })
     .await
 }
 
 /// Polls until `check` succeeds. While pending, `check` returns a description of what it is waiting for.
+/// The time in which `client` waits for an election doesn't count towards the `limit`.
 async fn wait<T>(
+    client: &Client,
     limit: Duration,
     mut check: impl AsyncFnMut() -> Result<Result<T, String>>,
 ) -> Result<T> {
-    let (started, mut next_report) = (Instant::now(), PROGRESS_INTERVAL);
+    let (started, mut next_report) = (client.stopwatch(), PROGRESS_INTERVAL);
     loop {
         match check().await? {
             Ok(result) => return Ok(result),

@@ -147,7 +147,7 @@ pub async fn migrate(socket: &Path, instance: &Instance, migration: &Migration) 
 async fn read_between_runs<'a>(client: &Client, migration: &'a Migration) -> Result<Plan<'a>> {
     let is_patient = !migration.is_dry_run && !migration.consent.accepts(RiskKind::RepeatedTasks);
     let started = Instant::now();
-    wait(Duration::MAX, async || {
+    wait(client, Duration::MAX, async || {
         let plan = Plan::read(client, migration).await?;
         let waits = is_patient && plan.is_new() && started.elapsed() < REACTION_TIMEOUT;
         let running = service::names(

@@ -46,7 +46,7 @@ pub async fn restart(socket: &Path, instance: &Instance, restart: &Restart) -> R
         return Ok(format!("Swarm is replacing the tasks of {name}"));
     }
     let advice = format!("see 'docker service ps --no-trunc {name}'");
-    wait(START_TIMEOUT, async || {
+    wait(client, START_TIMEOUT, async || {
         let (service, all) = Workload::read_one(client, name).await?;
         let status = &service.service.update_status;
         ensure!(

@@ -37,7 +37,7 @@ pub fn refuse_unless_accepted(
         if consent.accepts(*kind) {
             eprintln!("warning: {text}");
         } else {
-            obstacles.push(format!("only with --accept {kind}: {text}"));
+            obstacles.push(format!("{text} (to take this risk: --accept {kind})"));
         }
     }
     if is_possible && obstacles.len() > 1 {

@@ -16,7 +16,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(25);
 pub async fn remove(client: &Client, run: Option<&str>) -> Result<()> {
     let label = run.map_or(LABEL.to_owned(), |run| format!("{LABEL}={run}"));
     let filters = &[("label", &*label)];
-    let removed = wait(REACTION_TIMEOUT + 2 * SETTLE_TIMEOUT, async || {
+    let removed = wait(client, REACTION_TIMEOUT + 2 * SETTLE_TIMEOUT, async || {
         let services = client.services(filters).await?;
         let services = Vec::from_iter(services.into_iter().map(|service| service.id));
         // A node keeps its copy of a network if it loses a task while it creates that copy.
@@ -42,7 +42,7 @@ async fn settle(client: &Client, services: &[String], state: TaskState) {
     if services.is_empty() {
         return;
     }
-    let _ = wait(SETTLE_TIMEOUT, async || {
+    let _ = wait(client, SETTLE_TIMEOUT, async || {
         let tasks = client.tasks(&[("label", LABEL)]).await?;
         let nodes = client.nodes().await?;
         let is_busy = tasks.iter().any(|task| {

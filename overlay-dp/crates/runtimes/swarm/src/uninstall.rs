@@ -183,7 +183,7 @@ fn orphans(ours: &Reports, left: usize) -> Option<String> {
 /// Removes the global service, and waits until its tasks can no longer bring an agent back.
 async fn stop_service(client: &Client, id: &str, nodes: &[&Node]) -> Result<()> {
     task::remove_service(client, NAME).await?;
-    wait(REACTION_TIMEOUT, async || {
+    wait(client, REACTION_TIMEOUT, async || {
         let mut tasks = client.tasks(&[]).await?;
         tasks.retain(|task| task.service_id == id && task.is_on_node());
         let left = nodes

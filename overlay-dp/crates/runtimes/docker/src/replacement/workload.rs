@@ -146,23 +146,24 @@ impl Workload {
         wanted.any(|task| is_placeholder(&task.spec))
     }
 
-    /// Whether tasks have ended without successors. Placeholders will get theirs, unless the update is paused.
-    pub fn has_gaps(&self) -> bool {
-        self.current_tasks().count() < self.desired_tasks()
-            && (!self.has_placeholders() || self.service.update_status.is_paused())
+    /// Whether tasks have ended without successors.
+    pub fn has_gaps(&self, nodes: &[Node]) -> bool {
+        self.current_tasks().count() < self.desired_tasks() && !self.awaits_resumption(nodes)
     }
 
-    /// Whether Swarm has yet to create a global service's first task after a pause. No placeholder shows this.
-    pub fn awaits_first_task(&self, nodes: &[Node]) -> bool {
+    /// Whether Swarm has yet to create the tasks that end a pause.
+    pub fn awaits_resumption(&self, nodes: &[Node]) -> bool {
+        if self.spec().replicas().is_some() {
+            return self.has_placeholders() && !self.service.update_status.is_paused();
+        }
+        // A global service has no placeholders.
         let is_resumed = |saved: Saved| saved.pace == Pace::All && saved.stopped.is_none();
         let is_due = |task: &ServiceTask| {
             let is_its_node = |node: &&Node| node.is_ready && node.id == task.node_id;
             parse_time(&task.created_at) < parse_time(&self.service.updated_at)
                 && self.candidates(nodes).iter().any(is_its_node)
         };
-        self.spec().replicas().is_none()
-            && Saved::of(self.spec()).is_some_and(is_resumed)
-            && self.history.first().is_some_and(is_due)
+        Saved::of(self.spec()).is_some_and(is_resumed) && self.history.first().is_some_and(is_due)
     }
 
     /// Whether all its tasks run, and Swarm has no more to replace. It leaves outdated ones in a paused update.

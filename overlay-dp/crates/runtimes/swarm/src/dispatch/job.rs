@@ -135,7 +135,7 @@ async fn ended_tasks(
     limit: Duration,
 ) -> Result<Vec<Result<ServiceTask>>> {
     let started = Instant::now();
-    wait(Duration::MAX, async || {
+    wait(client, Duration::MAX, async || {
         if client.service(job).await?.is_none() {
             bail!(
                 "our job was removed: check that no other 'swarm install' runs, and run the \

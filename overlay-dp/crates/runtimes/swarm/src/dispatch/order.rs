@@ -71,7 +71,7 @@ pub async fn run(
     let id = &client.create_blob(Kind::Config, &spec).await?;
     let (started, mut reminders) = (Instant::now(), 1);
     let pending = || format!("the agent on {}", node.name);
-    let response = wait(limit, async || {
+    let response = wait(client, limit, async || {
         let config = client
             .config(id)
             .await?

@@ -1,7 +1,6 @@
 //! `swarm install`: checks the nodes, upgrades their agents one at a time, and leaves the rest to the global service.
 
 mod checks;
-mod closing_ports;
 mod entry;
 
 use std::collections::BTreeMap;
@@ -9,8 +8,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnetwork::IpNetwork;
-use overlay_api::Instance;
-use overlay_api::consent::{Consent, RiskKind};
 use overlay_core::shell;
 use overlay_docker::SWARM_DRIVER;
 use overlay_docker::installation::{
@@ -19,10 +16,8 @@ use overlay_docker::installation::{
 use overlay_docker_api::{Client, Node};
 
 use crate::dispatch::checks::job_name;
-use crate::dispatch::nodes::Nodes;
 use crate::dispatch::{Dispatcher, Reports, job};
 use crate::docker_config::credentials;
-use crate::risks::refuse_unless_accepted;
 use crate::step::{Agent, Entry, Step, request_of};
 use crate::{
     REACTION_TIMEOUT, START_TIMEOUT, cancel, connect, keeper, names, none_left, option_value,
@@ -41,16 +36,14 @@ pub struct Installation {
     pub with_registry_auth: bool,
     /// Whether to stop after the checks.
     pub is_dry_run: bool,
-    /// The risks that the operator accepts.
-    pub consent: Consent,
 }
 
 /// Installs, upgrades or repairs the agents on all Linux nodes.
 ///
 /// # Errors
 /// Names the nodes that can't run the agent. An upgrade ends at the first one.
-pub async fn install(socket: &Path, instance: &Instance, wanted: Installation) -> Result<String> {
-    let (is_dry_run, consent) = (wanted.is_dry_run, wanted.consent.clone());
+pub async fn install(socket: &Path, wanted: Installation) -> Result<String> {
+    let is_dry_run = wanted.is_dry_run;
     if !is_dry_run {
         refuse_inside(&format!("install --image {}", shell::quote(&wanted.image)))?;
     }
@@ -71,14 +64,13 @@ pub async fn install(socket: &Path, instance: &Instance, wanted: Installation) -
         eprintln!("the image is not from a registry, so each node must have {id}");
     }
     if is_dry_run {
-        return dry_run(dispatcher, &settings, instance, &consent).await;
+        return dry_run(dispatcher, &settings).await;
     }
     cancel(socket).await?;
     // While a leader without the plugin stalls Swarm, no job runs.
     entry::repair_own_node(&dispatcher, &settings, &client.nodes().await?).await?;
     let all = known_nodes(&client).await?;
     let mut reports = check(&mut dispatcher, &settings, &all).await?;
-    check_risks(&dispatcher, &reports, instance, &consent).await?;
 
     entry::ensure_cluster(&dispatcher, &all, &mut reports).await?;
     for (node, report) in &reports {
@@ -117,16 +109,10 @@ pub async fn install(socket: &Path, instance: &Instance, wanted: Installation) -
 }
 
 /// Runs the checks, and says what an installation would do.
-async fn dry_run(
-    mut dispatcher: Dispatcher<'_>,
-    settings: &Settings,
-    instance: &Instance,
-    consent: &Consent,
-) -> Result<String> {
+async fn dry_run(mut dispatcher: Dispatcher<'_>, settings: &Settings) -> Result<String> {
     dispatcher.job = job_name(dispatcher.client).await?;
     let all = known_nodes(dispatcher.client).await?;
     let reports = check(&mut dispatcher, settings, &all).await?;
-    check_risks(&dispatcher, &reports, instance, consent).await?;
     for (node, report) in &reports {
         let outlook = match report.agent {
             Agent::Current => "its agent is up to date",
@@ -170,7 +156,7 @@ async fn prepare<'a>(
 
 /// Lists the nodes, once a new leader has had time to find out which are up.
 async fn known_nodes(client: &Client) -> Result<Vec<Node>> {
-    let known = wait(REACTION_TIMEOUT, async || {
+    let known = wait(client, REACTION_TIMEOUT, async || {
         let nodes = client.nodes().await?;
         let unknown = names(nodes.iter().filter(|node| node.is_unknown));
         Ok(none_left("Swarm's leader to hear from", &unknown))
@@ -217,29 +203,10 @@ async fn check<'n>(
     Ok(reports)
 }
 
-/// Names the published ports that the new agents would close, and fails unless the operator accepts that.
-async fn check_risks(
-    dispatcher: &Dispatcher<'_>,
-    reports: &Reports<'_>,
-    instance: &Instance,
-    consent: &Consent,
-) -> Result<()> {
-    if !closing_ports::may_close_ports(reports) {
-        return Ok(());
-    }
-    let image = Some(dispatcher.request.release.image.clone());
-    let nodes = Nodes::new(dispatcher.client, instance, image, dispatcher.job.clone()).await?;
-    let risks = closing_ports::risks(&nodes).await.unwrap_or_else(|error| {
-        let text = format!("can't find out which published ports the upgrade closes: {error:#}");
-        vec![RiskKind::Unchecked.risk(text)]
-    });
-    refuse_unless_accepted(Vec::new(), &risks, consent)
-}
-
 /// Waits until the service's tasks are healthy, and Swarm knows that these nodes have the driver.
 async fn wait_for_nodes(client: &Client, service: &str, reports: &Reports<'_>) -> Result<()> {
     let mut failed = BTreeMap::new();
-    wait(START_TIMEOUT, async || {
+    wait(client, START_TIMEOUT, async || {
         let mut nodes = client.nodes().await?;
         let tasks = client.tasks(&[("service", service)]).await?;
         nodes.retain(|node| {

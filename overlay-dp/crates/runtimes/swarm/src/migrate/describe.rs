@@ -9,6 +9,9 @@ use super::plan::{Move, Plan};
 use super::service::{Role as _, names};
 use crate::survey::Survey;
 
+/// The number of steps in which a network moves.
+const STEPS: usize = 3;
+
 /// The plan for the user.
 pub fn plan(plan: &Plan, survey: &Survey) -> String {
     let title = if plan.is_new() {
@@ -22,18 +25,13 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         plan.names(),
         if all.is_empty() { "none" } else { &all }
     )];
-    for one in &plan.moves {
-        let exists =
-            |network: &Network| network.name == one.name() && network.driver == one.wanted.driver;
-        let done = match one.old {
-            Some(_) => 0,
-            None => 1 + usize::from(plan.networks.iter().any(exists)),
-        };
-        let numbered = steps(one, plan.pauses).into_iter().zip(1..).skip(done);
-        lines.extend(numbered.map(|(step, number)| format!("  {number}. {step}")));
-    }
-    if plan.moves.len() > 1 {
-        lines.push("each step is taken for all networks at once".to_owned());
+    let remaining = Vec::from_iter(plan.moves.iter().map(|one| remaining_steps(plan, one)));
+    // Each step is taken for all networks at once.
+    for index in 0..STEPS {
+        let mut label = format!("{}.", index + 1);
+        for step in remaining.iter().filter_map(|steps| steps[index].as_ref()) {
+            lines.push(format!("  {:2} {step}", std::mem::take(&mut label)));
+        }
     }
     lines.extend(services(plan));
     lines.extend(containers(plan, survey));
@@ -63,6 +61,19 @@ pub fn plan(plan: &Plan, survey: &Survey) -> String {
         lines.push(pause);
     }
     lines.join("\n")
+}
+
+/// A network's steps, with `None` for those that an earlier command has taken.
+fn remaining_steps(plan: &Plan, one: &Move) -> [Option<String>; STEPS] {
+    let exists =
+        |network: &Network| network.name == one.name() && network.driver == one.wanted.driver;
+    let done = match one.old {
+        Some(_) => 0,
+        None => 1 + usize::from(plan.networks.iter().any(exists)),
+    };
+    let mut steps = steps(one, plan.pauses).map(Some);
+    steps[..done].fill(None);
+    steps
 }
 
 /// What becomes of single services.
@@ -121,7 +132,7 @@ fn services(plan: &Plan) -> Vec<String> {
     lines
 }
 
-fn steps(one: &Move, pauses: bool) -> [String; 3] {
+fn steps(one: &Move, pauses: bool) -> [String; STEPS] {
     let (network, temporary) = (one.name(), temporary_name(one.name()));
     let subnet = one
         .subnet()

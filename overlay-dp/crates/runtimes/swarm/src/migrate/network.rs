@@ -162,7 +162,7 @@ pub async fn request_if_missing(client: &Client, request: &Network) -> Result<()
 /// Creates a network, unless it exists, and waits for its subnet. Swarm doesn't try again if that wasn't free yet.
 pub async fn create(client: &Client, request: &Network) -> Result<Network> {
     let name = &request.name;
-    wait(REACTION_TIMEOUT, async || {
+    wait(client, REACTION_TIMEOUT, async || {
         request_if_missing(client, request).await?;
         let allocated = async || {
             Ok(find(client, name)
@@ -170,7 +170,7 @@ pub async fn create(client: &Client, request: &Network) -> Result<Network> {
                 .filter(Network::is_allocated)
                 .ok_or_else(String::new))
         };
-        let network = wait(ALLOCATION_TIMEOUT, allocated).await;
+        let network = wait(client, ALLOCATION_TIMEOUT, allocated).await;
         match &network {
             Ok(Network { driver, .. }) => ensure!(
                 *driver == request.driver,
@@ -211,7 +211,7 @@ fn ensure_free_subnet(request: &Network, all: &[Network]) -> Result<()> {
 pub async fn remove(client: &Client, network: &Network) -> Result<()> {
     let name = &network.name;
     eprintln!("removing {name}");
-    wait(REACTION_TIMEOUT, async || {
+    wait(client, REACTION_TIMEOUT, async || {
         let refusal = match client.remove(Kind::Network, &network.id).await {
             Ok(()) => String::new(),
             Err(error) if error.to_string().contains("in use by service") => {

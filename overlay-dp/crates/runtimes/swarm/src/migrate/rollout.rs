@@ -1,7 +1,7 @@
 //! Takes the services through a stage.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use overlay_docker::replacement::{Step, Update, Workload};
@@ -99,8 +99,8 @@ impl<'a> Rollout<'a> {
     /// Updates the services, and waits until Swarm has replaced their tasks.
     pub async fn run(&mut self, client: &Client, survey: &Survey) -> Result<()> {
         self.announce();
-        let (started, mut last_success) = (Instant::now(), Instant::now());
-        wait(STAGE_TIMEOUT, async || {
+        let (started, mut last_success) = (client.stopwatch(), client.stopwatch());
+        wait(client, STAGE_TIMEOUT, async || {
             let round = async {
                 let nodes = client.nodes().await?;
                 let mut all = service::on_networks(client, &self.leg.networks(), &nodes).await?;
@@ -114,7 +114,7 @@ impl<'a> Rollout<'a> {
             };
             match round.await {
                 Ok(left) => {
-                    last_success = Instant::now();
+                    last_success = client.stopwatch();
                     Ok(none_left("the tasks of", &left?))
                 }
                 // A service may be removed between two requests, and Docker may be restarted.
@@ -164,7 +164,7 @@ impl<'a> Rollout<'a> {
             pending.clear();
         }
         let mut hopeful = busy.clone();
-        hopeful.retain(|service| !self.is_failing(service, now));
+        hopeful.retain(|service| !self.is_failing(service, nodes, now));
         // A failing service may be waiting for one that has yet to start.
         let awaited = if self.stage == Stage::Start {
             &hopeful
@@ -198,7 +198,7 @@ impl<'a> Rollout<'a> {
             .max();
         let has_timed_out =
             now - self.last_update >= START_TIMEOUT + longest_wait.unwrap_or_default();
-        if !busy.iter().any(|service| is_given_up(service)) {
+        if !busy.iter().any(|service| is_given_up(service, nodes)) {
             self.last_replacement = now;
         }
         let timeout = if matches!(self.patience, Patience::SkipFailing | Patience::SkipAny) {
@@ -314,7 +314,7 @@ impl<'a> Rollout<'a> {
             }
             _ => {
                 !service.is_settled(is_current)
-                    || service.awaits_first_task(nodes)
+                    || service.awaits_resumption(nodes)
                     || service.service.update_status.is_running() && !is_traefiks_turn
             }
         }
@@ -331,12 +331,12 @@ impl<'a> Rollout<'a> {
     }
 
     /// Whether waiting for a busy service is unlikely to help. Swarm's history may be too short to tell.
-    fn is_failing(&mut self, service: &Workload, now: Duration) -> bool {
+    fn is_failing(&mut self, service: &Workload, nodes: &[Node], now: Duration) -> bool {
         let stopping = service.live_tasks().filter(|task| task.is_stopping());
         if let Some(grace_period) = stopping.map(ServiceTask::grace_period).max() {
             return now - self.last_update > grace_period;
         }
-        let mut is_failing = service.has_gaps();
+        let mut is_failing = service.has_gaps(nodes);
         for task in service.current_tasks() {
             let node = (task.slot == 0).then(|| task.node_id.clone());
             let starts = self
@@ -370,8 +370,8 @@ fn own_waits(service: &Workload) -> Duration {
 }
 
 /// Whether Swarm has stopped replacing a service's failed tasks.
-fn is_given_up(service: &Workload) -> bool {
-    service.has_gaps() && !service.service.update_status.is_running()
+fn is_given_up(service: &Workload, nodes: &[Node]) -> bool {
+    service.has_gaps(nodes) && !service.service.update_status.is_running()
 }
 
 fn describe_failure(service: &Workload) -> String {

@@ -117,7 +117,7 @@ async fn remove_one(client: &Client, name: &str) -> Result<()> {
             .await
             .map_err(|error| format!("the removal of the agent's container: {error}")))
     };
-    wait(REACTION_TIMEOUT, removed).await
+    wait(client, REACTION_TIMEOUT, removed).await
 }
 
 /// Starts the agent's container in place of the current one, and waits until the agent responds.
@@ -141,7 +141,7 @@ pub async fn replace(client: &Client, instance: &Instance, spec: &NewContainer) 
     }
     if has_agent {
         // An agent that doesn't get that far shows its error below.
-        let _ = wait(STANDBY_TIMEOUT, async || {
+        let _ = wait(client, STANDBY_TIMEOUT, async || {
             let log = client.container_log(NAME).await?;
             let is_ready = log.stderr.contains(container::STANDBY_MESSAGE);
             Ok(is_ready
@@ -185,7 +185,7 @@ async fn rename(client: &Client, from: &str, to: &str) -> Result<()> {
 /// Waits while the agent in the container is starting. Fails with its error if it ends, or if it hangs.
 pub async fn wait_for_start(client: &Client, instance: &Instance) -> Result<()> {
     let mut restarts = None;
-    wait(LOAD_TIMEOUT, async || {
+    wait(client, LOAD_TIMEOUT, async || {
         let container = client
             .container(NAME)
             .await?

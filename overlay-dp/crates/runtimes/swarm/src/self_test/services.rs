@@ -99,7 +99,7 @@ impl Deployer<'_> {
     ) -> Result<Vec<Result<ServiceTask>>> {
         let (client, started) = (self.client, Instant::now());
         let id = client.create_service(spec).await?;
-        let tasks = wait(Duration::MAX, async || {
+        let tasks = wait(client, Duration::MAX, async || {
             let tasks = client.service_tasks(&id).await?;
             ensure!(
                 client.service(&id).await?.is_some(),

@@ -43,7 +43,7 @@ impl StandIns {
                 }
             };
             client.control(id, "start").await?;
-            let status = wait(REACTION_TIMEOUT, async || {
+            let status = wait(client, REACTION_TIMEOUT, async || {
                 let state = client
                     .container(id)
                     .await?

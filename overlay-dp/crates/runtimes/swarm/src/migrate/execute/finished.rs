@@ -94,7 +94,7 @@ impl Execution<'_> {
     pub(super) async fn remove_stand_ins(&self, hops: &[Hop]) -> Result<()> {
         let (client, leg) = (self.nodes.client, self.leg(hops));
         let (nodes, mut services) = (client.nodes().await?, Vec::new());
-        let ended = wait(REACTION_TIMEOUT, async || {
+        let ended = wait(client, REACTION_TIMEOUT, async || {
             services = service::on_networks(client, &leg.networks(), &nodes).await?;
             services.retain(|service| self.has_gate(service, &nodes));
             let left = services.iter().filter(|service| service.is_passing_gate());
@@ -132,7 +132,7 @@ impl Execution<'_> {
 
     async fn pass_gate(&self, name: &str, hops: &[Hop], temporaries: &[Network]) -> Result<()> {
         let (client, mut entered) = (self.nodes.client, None);
-        let stand_ins = wait(CREATION_TIMEOUT, async || {
+        let stand_ins = wait(client, CREATION_TIMEOUT, async || {
             let (service, nodes) = Workload::read_one(client, name).await?;
             let gate = Gate::of(&service).context("it was deployed or run again")?;
             let (candidates, tasks) = (gate.candidates(&nodes), service.current_tasks());
@@ -181,7 +181,7 @@ impl Execution<'_> {
 
     /// Replaces the tasks behind a gate with placeholders.
     async fn withdraw(&self, name: &str) -> Result<()> {
-        wait(REACTION_TIMEOUT, async || {
+        wait(self.nodes.client, REACTION_TIMEOUT, async || {
             let (service, _) = Workload::read_one(self.nodes.client, name).await?;
             let Some(update) = Gate::of(&service)
                 .map(Gate::withdraw)

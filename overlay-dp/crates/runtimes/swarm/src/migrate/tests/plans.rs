@@ -7,6 +7,7 @@ use super::*;
 use crate::Migration;
 use crate::migrate::plan::Plan;
 use crate::migrate::review::{describe_unpinned_others, lack_of_addresses};
+use crate::survey::Survey;
 
 fn networks() -> Vec<Network> {
     let all = [
@@ -56,6 +57,21 @@ fn networks_that_have_left_together_arrive_together() {
         assert_eq!(resumed.moves[0].wanted, plan.moves[0].wanted);
         assert_eq!(resumed.moves[0].old_id, "back");
     }
+}
+
+#[test]
+fn the_steps_of_several_networks_are_numbered_once() {
+    let migration = to(DOCKERS_DRIVER, &[]);
+    let mut plan = Plan::derive(&migration, networks()).unwrap();
+    plan.choose_temporary_subnets(Vec::new()).unwrap();
+    let text = crate::migrate::describe::plan(&plan, &Survey::default());
+    let steps = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("  ")));
+    let labels = Vec::from_iter(steps.iter().map(|step| step[..2].trim()));
+    assert_eq!(labels, ["1.", "", "2.", "", "3.", ""], "{text}");
+    assert!(
+        steps[2].contains("create back") && steps[3].contains("create front"),
+        "{text}"
+    );
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(super) async fn connect(
     };
     let aliases = settings.aliases.iter();
     let aliases = String::from_iter(aliases.map(|alias| format!(" --alias {}", quote(alias))));
-    wait(CONNECT_TIMEOUT, async || {
+    wait(client, CONNECT_TIMEOUT, async || {
         Ok(attempt().await.map_err(|error| {
             format!(
                 "Docker to connect it ({error}): stop it, or if its address is taken, run \
