@@ -113,6 +113,7 @@ pub fn docker_options(instance: &Instance, args: &AttachArgs) -> Result<overlay_
     Ok(overlay_docker::Options {
         plugin: docker_plugin(instance, args.docker.docker_plugin.clone())?,
         daemon: absolute(&args.docker.docker_socket).context("--docker-socket")?,
+        is_required: args.docker.names_socket() || overlay_api::container::is_agents_container(),
     })
 }
 

@@ -1,11 +1,13 @@
 //! `overlay-dp verify`, which every test must pass at its end.
 
 use std::fmt::Write as _;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::docker::Dockerd;
 use crate::lab::{Agents, Host, Lab};
 use crate::process::wait_until;
 
@@ -48,14 +50,17 @@ impl Lab {
     /// # Errors
     /// Returns an error with the differences if there still are some after `within`, and if no agent answers.
     pub fn verify_clean(&self, within: Duration) -> Result<()> {
-        let hosts: Vec<&Host> = self.hosts().iter().filter(|h| h.is_verified()).collect();
+        let numbered = (1..).zip(self.hosts());
+        let hosts = Vec::from_iter(numbered.filter(|(_, host)| host.is_verified()));
         ensure!(!hosts.is_empty(), "no agent answers: nothing is verified");
         let mut shown = String::new();
         wait_until("overlay-dp verify finds nothing", within, || {
             shown.clear();
-            for host in &hosts {
+            for &(number, host) in &hosts {
                 let found = host.differences();
-                for line in found.unwrap_or_else(|error| vec![format!("{error:#}")]) {
+                let mut found = found.unwrap_or_else(|error| vec![format!("{error:#}")]);
+                found.retain(|line| !self.reports_stopped_docker(number, line));
+                for line in found {
                     let _ = writeln!(shown, "  {}: {line}", host.ns.label());
                 }
             }
@@ -64,6 +69,12 @@ impl Lab {
         .with_context(|| format!("these differ:\n{shown}"))?;
         self.set_agents(Agents::Verified);
         Ok(())
+    }
+
+    /// Whether a difference only says, rightly, that the test has stopped Docker on host `number` or has none there.
+    fn reports_stopped_docker(&self, number: usize, difference: &str) -> bool {
+        let socket = Dockerd::dir(self, number).join("docker.sock");
+        difference.contains("can't connect to Docker at") && UnixStream::connect(socket).is_err()
     }
 
     /// Same as [`Lab::verify_clean`], for a test's end. If no agent is left, the test must have

@@ -58,6 +58,9 @@ pub(super) async fn run(instance: &Instance, json: bool, command: DockerCommand)
     })
 }
 
+/// Where Docker listens by default.
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+
 /// Docker options of `attach`.
 #[derive(Debug, Args)]
 pub struct DockerArgs {
@@ -66,6 +69,13 @@ pub struct DockerArgs {
     #[arg(long, value_name = "PATH|off")]
     pub docker_plugin: Option<PathBuf>,
     /// Docker's API socket, from which container names are read
-    #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
+    #[arg(long, default_value = DOCKER_SOCKET, value_name = "PATH")]
     pub docker_socket: PathBuf,
+}
+
+impl DockerArgs {
+    /// Whether the user has named another socket than the default one.
+    pub fn names_socket(&self) -> bool {
+        self.docker_socket != *DOCKER_SOCKET
+    }
 }

@@ -107,6 +107,8 @@ pub struct Options {
     pub plugin: Option<PathBuf>,
     /// The socket of Docker's API.
     pub daemon: PathBuf,
+    /// Whether this host is known to have Docker, even before Docker uses our networks.
+    pub is_required: bool,
 }
 
 /// What the agent's API may ask of the plugin.
@@ -144,7 +146,7 @@ pub fn start(
         records.is_unreached |= has_joined;
     })?;
     let listener = wire::http::listen(socket)?;
-    let executor = Arc::new(assemble(agent, store, socket, &options.daemon));
+    let executor = Arc::new(assemble(agent, store, socket, options));
     let plugin = Arc::new(Plugin(Arc::clone(&executor)));
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = async move {
@@ -169,7 +171,8 @@ pub fn start(
     }))
 }
 
-fn assemble(agent: AgentHandle, store: Store, socket: &Path, daemon: &Path) -> Executor {
+fn assemble(agent: AgentHandle, store: Store, socket: &Path, options: &Options) -> Executor {
+    let daemon = &*options.daemon;
     let (store, client) = (Arc::new(store), Arc::new(Client::new(daemon.to_owned())));
     let lifecycle = Arc::<Lifecycle>::default();
     let ipam = Arc::new(Ipam {
@@ -193,6 +196,7 @@ fn assemble(agent: AgentHandle, store: Store, socket: &Path, daemon: &Path) -> E
         creating: tokio::sync::Mutex::default(),
     };
     Executor {
+        is_docker_required: options.is_required,
         observer: Observer::new(&client),
         swarm: Swarm::new(&agent, &store, &client, socket, daemon),
         agent,
@@ -444,6 +448,7 @@ impl Plugin {
         let Executor {
             agent,
             lifecycle,
+            observer,
             swarm,
             ..
         } = &*self.0;
@@ -477,6 +482,8 @@ impl Plugin {
                 .into_iter()
                 .map(|(_, text)| swarm_finding(Code::SubnetNearlyFull, text)),
         );
+        let unreachable = observer.unreachable();
+        all.extend(unreachable.map(|text| Finding::new(Code::DockerUnreachable, "Docker", text)));
         all.sort();
         all.dedup();
         all

@@ -116,10 +116,11 @@ pub async fn of_nodes(access: &Nodes<'_>, nodes: &[Node]) -> Result<Vec<NodeStat
         .await
         .unwrap_or_default();
     let host_of = |node: &Node| {
-        // An agent can't name its node while its Docker hangs.
+        // An agent can't name its node while its Docker hangs or is out of reach.
         let is_unnamed = |host: &HostFindings| {
             let mut codes = host.findings.iter().map(|finding| finding.code);
-            host.host == node.name && codes.any(|code| code == Code::DockerSilent)
+            host.host == node.name
+                && codes.any(|code| [Code::DockerSilent, Code::DockerUnreachable].contains(&code))
         };
         hosts
             .iter()

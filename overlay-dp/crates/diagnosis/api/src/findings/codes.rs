@@ -270,7 +270,10 @@ codes! {
     DockerSilent "docker-silent" Fault "docker" Verify []
         "Docker doesn't answer the agent."
         "see Docker's log";
-    DockerRequest "docker-request" Warning "docker" Agent [DockerSilent, SwarmLeaderless]
+    DockerUnreachable "docker-unreachable" Fault "docker" Agent []
+        "The agent can't connect to Docker."
+        "start Docker, or correct --docker-socket", own;
+    DockerRequest "docker-request" Warning "docker" Agent [DockerSilent, DockerUnreachable, SwarmLeaderless]
         "Requests to Docker or Swarm keep failing."
         "see Docker's log";
     SwarmLeaderless "swarm-leaderless" Warning "docker" Agent []

@@ -37,9 +37,19 @@ pub struct Executor {
     pub endpoints: Arc<Endpoints>,
     pub creator: NetworkCreator,
     pub swarm: Swarm,
+    /// See [`Options::is_required`](crate::Options::is_required).
+    pub is_docker_required: bool,
 }
 
 impl Executor {
+    /// Whether it is a fault that Docker is out of reach.
+    fn needs_docker(&self) -> bool {
+        self.is_docker_required
+            || self
+                .store
+                .read(|records| !records.networks.is_empty() || records.installed_in.is_some())
+    }
+
     /// Feeds the model, and runs its jobs. They end when the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let submit = |input| self.lifecycle.submit(input);
@@ -80,7 +90,7 @@ impl Executor {
             cluster,
             managers,
             jobs,
-            observer::follow_docker(&self.observer, submit)
+            observer::follow_docker(&self.observer, || self.needs_docker(), submit)
         );
     }
 

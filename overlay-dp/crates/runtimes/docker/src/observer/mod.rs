@@ -44,6 +44,8 @@ pub struct Observer {
     bridge_id: Mutex<Option<String>>,
     /// Where this process finds the running daemon's file of tasks.
     tasks_file: Mutex<Option<PathBuf>>,
+    /// Why Docker is out of reach, if this host needs it.
+    unreachable: Mutex<Option<String>>,
 }
 
 impl Observer {
@@ -55,7 +57,13 @@ impl Observer {
             images: Mutex::default(),
             bridge_id: Mutex::default(),
             tasks_file: Mutex::default(),
+            unreachable: Mutex::default(),
         }
+    }
+
+    /// The cause and the remedy, while this host needs Docker and can't connect to it.
+    pub fn unreachable(&self) -> Option<String> {
+        self.unreachable.lock().clone()
     }
 
     /// Finds the container that an endpoint is joining. Docker doesn't name it to a plugin, and holds its

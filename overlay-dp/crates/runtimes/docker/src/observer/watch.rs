@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use overlay_cluster::Cluster;
 use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
@@ -37,11 +38,21 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before connecting to Docker again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows Docker's event stream, and connects again whenever Docker restarts.
-pub async fn follow_docker(observer: &Observer, submit: impl Fn(Input)) {
+/// Follows Docker's event stream, and connects again whenever Docker restarts. A failure is only reported while
+/// Docker `is_needed`, because agents also run on hosts without it.
+pub async fn follow_docker(
+    observer: &Observer,
+    is_needed: impl Fn() -> bool,
+    submit: impl Fn(Input),
+) {
     let client = &observer.client;
     loop {
-        if let Ok(Ok(events)) = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await {
+        let subscribed = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await;
+        let subscribed = subscribed
+            .context("Docker does not send its events")
+            .flatten();
+        observer.set_unreachable(subscribed.as_ref().err().filter(|_| is_needed()));
+        if let Ok(events) = subscribed {
             *observer.tasks_file.lock() = None;
             submit(Input::Connected(true));
             tokio::select! {
@@ -53,6 +64,20 @@ pub async fn follow_docker(observer: &Observer, submit: impl Fn(Input)) {
             submit(Input::Connected(false));
         }
         sleep(RETRY_INTERVAL).await;
+    }
+}
+
+impl Observer {
+    /// Records the result of an attempt to connect, and logs the first failure in a row.
+    fn set_unreachable(&self, error: Option<&anyhow::Error>) {
+        let problem = error.map(|error| {
+            format!("{error:#}: start Docker, or give the agent its socket with --docker-socket")
+        });
+        let mut unreachable = self.unreachable.lock();
+        if let (None, Some(problem)) = (&*unreachable, &problem) {
+            tracing::warn!("{problem}");
+        }
+        *unreachable = problem;
     }
 }
 
