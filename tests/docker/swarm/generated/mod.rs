@@ -16,6 +16,7 @@
 //! | `observe` | takes snapshots through Docker's API |
 //! | `rules` | compares the snapshots before and after a step |
 //! | `round` | takes the steps, and reports the violations |
+//! | `history` | shows with Docker alone what the rules excuse after an election |
 //!
 //! `OVERLAY_DP_SEEDS` is the number of stacks, `OVERLAY_DP_FIRST_SEED` the first one's seed, and
 //! `OVERLAY_DP_NODES` the number of nodes.
@@ -23,6 +24,7 @@
 mod busy;
 mod command;
 mod generate;
+mod history;
 pub(super) mod observe;
 mod round;
 mod rules;

@@ -250,7 +250,7 @@ impl<'a> Comparison<'a> {
             faults.push((Rule::Data, "has started without its files"));
         }
         let tasks = after.tasks_of(&service.name);
-        // A new leader drops any task from a full history, because the nodes report all their tasks again.
+        // A new leader drops any task from a full history, also without us: see the module `history`.
         let is_same_slot = |task: &&&Value| {
             task["Slot"] == old["Slot"]
                 && (service.replicas.is_some() || task["NodeID"] == old["NodeID"])

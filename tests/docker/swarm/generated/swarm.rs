@@ -155,23 +155,9 @@ impl<'a> Swarm<'a> {
         self.docker(&line).map(drop)
     }
 
-    /// Freezes the other managers until the leader has stepped down, and waits for the next one.
+    /// See [`force_election`].
     pub fn force_election(&self) -> Result<()> {
-        let signal = |signal| {
-            self.daemons[1..].iter().try_for_each(|daemon| {
-                let peer = socket_peercred(UnixStream::connect(&daemon.0)?)?;
-                anyhow::Ok(kill_process(peer.pid, signal)?)
-            })
-        };
-        let frozen = signal(Signal::STOP);
-        std::thread::sleep(ELECTION_TIMEOUT);
-        signal(Signal::CONT).and(frozen)?;
-        let thawed = Instant::now();
-        wait_slowly("Swarm has a leader", || {
-            self.docker("node ls").map(|_| true)
-        })?;
-        println!("the election took {} s", thawed.elapsed().as_secs());
-        Ok(())
+        force_election(self.bed)
     }
 
     /// Waits until all servers run and nothing is being updated. Returns that state.
@@ -353,4 +339,25 @@ impl<'a> Swarm<'a> {
         let path = format!("/containers/{name}?force=1");
         self.daemons[host - 1].request("DELETE", &path).map(drop)
     }
+}
+
+/// Freezes all managers but the first until the leader has stepped down, and waits for the next one.
+pub fn force_election(bed: &Bed) -> Result<()> {
+    let signal = |signal| {
+        (2..=bed.dockers.len()).try_for_each(|number| {
+            let socket = Dockerd::dir(bed.lab, number).join("docker.sock");
+            let peer = socket_peercred(UnixStream::connect(socket)?)?;
+            anyhow::Ok(kill_process(peer.pid, signal)?)
+        })
+    };
+    let frozen = signal(Signal::STOP);
+    std::thread::sleep(ELECTION_TIMEOUT);
+    signal(Signal::CONT).and(frozen)?;
+    let thawed = Instant::now();
+    wait_slowly("Swarm has a leader", || {
+        let listed = bed.docker(1).start_docker("node ls", &[])?;
+        listed.finish(EVENTUALLY)?.ok().map(|_| true)
+    })?;
+    println!("the election took {} s", thawed.elapsed().as_secs());
+    Ok(())
 }
