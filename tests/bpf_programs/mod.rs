@@ -36,6 +36,7 @@ use overlay_common::punt::{self, Kind, Reason};
 use checks::*;
 use frames::*;
 use object::Action;
+pub use object::Pins;
 use object::{Beside, Hook, Object, PORT, UPLINK};
 use world::*;
 

@@ -113,18 +113,18 @@ PATH=$stub:$PATH
 
 # The arguments of dpkg and of rpm.
 for argument in upgrade 2; do
-    for version in 0.1.0 0.7.0; do
+    for version in 0.1.0 0.8.0; do
         export version
         if state=running sh "$1" $argument 2> $stub/refusal; then exit 1; fi
         test "$(wc -l < $stub/refusal)" = 1
-        grep "$version is running.*upgrade to 0.8.0 first, or stop all agents" $stub/refusal
+        grep "$version is running.*upgrade to 0.9.0 first, or stop all agents" $stub/refusal
         state=stopped sh "$1" $argument
     done
-    for version in '' 0.8.0 0.10.0 1.0.0; do
+    for version in '' 0.9.0 0.10.0 1.0.0; do
         state=running sh "$1" $argument
     done
 done
-version=0.7.0 state=running sh "$1" abort-upgrade
+version=0.8.0 state=running sh "$1" abort-upgrade
 "#;
 
 /// Configures Debian's Docker as on its first installation, with and without xtask's wrapper.

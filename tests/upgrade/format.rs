@@ -1,4 +1,4 @@
-//! What the latest format has added waits for all hosts, and keeps the way back open until it is used.
+//! The previous release has the latest format too, so its features neither wait for an upgrade nor close the way back.
 //!
 //! ```text
 //!   c1 ── host1, the manager ─ router ─ host2 ── c2
@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use overlay_lab::{Cluster, Container, LabSpec, released, test, wait_until};
+use overlay_lab::{Cluster, Container, LabSpec, released, test};
 
 use super::cluster::replace;
 use super::{BIN, NOTICED};
@@ -15,7 +15,7 @@ use super::{BIN, NOTICED};
 const STACK_POLICY: &str = "policy add shop --network net --from stack:shop --action deny --force";
 
 #[test]
-fn format_12_waits_for_all_hosts() {
+fn both_releases_use_format_12() {
     let released = released();
     test(&released, LabSpec::default(), |lab| {
         let mut cluster = Cluster::start(lab, 1, "--on-exit keep")?;
@@ -30,13 +30,8 @@ fn format_12_waits_for_all_hosts() {
         };
 
         replace(&mut cluster, 1, Path::new(BIN))?;
-        manager
-            .overlay_any(STACK_POLICY)?
-            .fails_with(&["first upgrade host2"])?;
-        ensure!(
-            !close_and_remove()?,
-            "0.8.0 can't read a default that waits"
-        );
+        manager.overlay(STACK_POLICY)?;
+        ensure!(close_and_remove()?, "the default doesn't wait");
 
         // The release accepts the MAC of a reused address, from another host and as its own.
         first.detach(manager)?;
@@ -49,23 +44,12 @@ fn format_12_waits_for_all_hosts() {
         far.wait_reaches(&second, NOTICED)?;
 
         replace(&mut cluster, 2, Path::new(BIN))?;
-        worker
-            .overlay_any(STACK_POLICY)?
-            .fails_with(&["first upgrade host1"])?;
-        replace(&mut cluster, 1, Path::new(BIN))?;
-        wait_until("the policy is accepted", NOTICED, || {
-            worker.overlay(STACK_POLICY).is_ok()
-        })?;
-        ensure!(close_and_remove()?, "the default doesn't wait");
-        // The release has added this container, which is known to be in no stack now.
+        for host in [manager, worker] {
+            ensure!(host.overlay("policy ls")?.contains("stack:shop"));
+            ensure!(host.overlay("policy default")?.contains("(waiting)"));
+        }
+        // The container is in no stack.
         far.wait_reaches(&second, NOTICED)?;
-        lab.verify_clean(NOTICED)?;
-
-        cluster.take(2).context("no agent")?.stop()?;
-        worker.install(Path::new(&released));
-        ensure!(cluster.restart(2).is_err(), "0.8.0 starts on format 12");
-        replace(&mut cluster, 2, Path::new(BIN))?;
-        ensure!(worker.overlay("policy ls")?.contains("stack:shop"));
         Ok([1, 2].map(|number| cluster.take(number)))
     });
 }

@@ -16,8 +16,8 @@ use crate::process::{AGENT_AS_TESTED, cargo, git, output, root, run, step, tools
 /// The environment variable that tells tests the path of the binary.
 pub const VARIABLE: &str = "OVERLAY_DP_PREVIOUS_BIN";
 
-/// The commit of release 0.8.0.
-pub const COMMIT: &str = "00cdfc61072a01db1c184153a5a63414a64be193";
+/// The commit of release 0.9.0.
+pub const COMMIT: &str = "761af549c1fa6ee2ee34dff460a7139c0b92bb69";
 
 /// Builds the agent, unless it is among the [`tools`].
 ///

@@ -45,7 +45,7 @@ impl Format {
     pub const FIRST: Format = Format(6);
     /// The oldest format between hosts, which is that of the previous release. Hosts that only know
     /// earlier ones are refused. Stored records may have any format.
-    pub const OLDEST_SPOKEN: Format = Format(11);
+    pub const OLDEST_SPOKEN: Format = Format(12);
     /// The latest format.
     pub const LATEST: Format = Format(12);
 

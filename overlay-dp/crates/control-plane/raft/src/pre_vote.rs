@@ -5,7 +5,7 @@
 //! win, but its higher term deposes each leader that contacts it. If its timeouts are shorter than the
 //! others', its term stays ahead and it never receives the log.
 //!
-//! openraft's own pre-vote needs a request that release 0.8.0 doesn't know. Ours is an ordinary vote
+//! openraft's own pre-vote needs a request that release 0.9.0 doesn't know. Ours is an ordinary vote
 //! request for term 0 with an empty log. Managers of all releases reject it without changing their
 //! state, and name their last log entry in the response. A voter that still hears its leader names an
 //! entry of the next term instead, which all releases take for a refusal.

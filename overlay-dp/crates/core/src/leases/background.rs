@@ -137,8 +137,11 @@ impl Leases {
             all.extend(floating.map(|ip| (*vni, LeaseRequest::Floating(ip, Only))));
 
             let unclaimed = held.used_macs.iter().filter(|mac| {
+                // An address's alternative MACs go with its lease.
+                let offset = network.offset_of_alternative_mac(**mac);
                 let claim = state.claim(*vni, **mac);
-                claim.is_none_or(|claim| claim.host != me)
+                !offset.is_some_and(|offset| held.used.contains(offset))
+                    && claim.is_none_or(|claim| claim.host != me)
             });
             all.extend(unclaimed.map(|mac| (*vni, LeaseRequest::Mac(*mac))));
 

@@ -9,7 +9,7 @@ use super::{check_name, is_same_name};
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stack {
-    /// Release 0.8.0 has passed the endpoint on, or Docker has yet to return the container's labels.
+    /// Docker has yet to return the container's labels, or a release before 0.9.0 has stored the endpoint.
     #[default]
     Unknown,
     /// It belongs to none that a policy could name.

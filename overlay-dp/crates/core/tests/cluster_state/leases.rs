@@ -195,6 +195,21 @@ fn after_a_restore_only_what_is_granted_anew_is_used() {
 }
 
 #[test]
+fn only_the_alternative_macs_of_an_own_address_need_no_lease() {
+    let mut rig = Rig::new(1);
+    let vni = rig.network("10.0.0.0/24");
+    let network = rig.state().network(vni).unwrap();
+    let [own, other] = [9, 10].map(|offset| network.alternative_mac(offset, 1));
+    let mut held = Leases::new();
+    held.keep(vni, 9);
+    held.keep_mac(vni, own);
+    held.keep_mac(vni, other);
+    let wants = held.wants(rig.state(), id(1));
+    let is_wanted = |mac| wants.contains(&(vni, LeaseRequest::Mac(mac)));
+    assert_eq!([own, other].map(is_wanted), [false, true]);
+}
+
+#[test]
 fn mac_addresses_come_and_go() {
     let mut rig = Rig::new(1);
     let vni = rig.network("10.0.0.0/24");

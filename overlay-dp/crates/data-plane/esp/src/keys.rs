@@ -57,12 +57,6 @@ pub struct KeyRequest {
     pub holds: Option<u32>,
     /// Whether the asking host wants a new secret in any case.
     pub renew: bool,
-    /// Always true, and not read. Without it, release 0.8.0 would send in one subspace only.
-    #[serde(default)]
-    pub subspaces: bool,
-    /// Always true, and not read. Without it, release 0.8.0 would send no [fragments](crate::fragment).
-    #[serde(default)]
-    pub fragments: bool,
     /// Whether the asking host has found that its ESP packets don't reach the other one.
     #[serde(default)]
     pub lost: bool,
@@ -75,12 +69,6 @@ pub struct KeyResponse {
     pub give: Option<Secret>,
     /// The SPI with which the answering host sends to the one that asked.
     pub holds: Option<u32>,
-    /// See [`KeyRequest::subspaces`].
-    #[serde(default)]
-    pub subspaces: bool,
-    /// See [`KeyRequest::fragments`].
-    #[serde(default)]
-    pub fragments: bool,
     /// What has arrived with the key that the asking host sends with from now on. `None` without
     /// such a key, and on a path through NAT.
     #[serde(default)]
@@ -284,8 +272,6 @@ impl Keys {
             lost: peer.reachability().outbound_lost(),
             give: given,
             holds: peer.holds(),
-            subspaces: true,
-            fragments: true,
         })
     }
 

@@ -30,8 +30,6 @@ pub struct IngressReport {
     pub warnings: Vec<String>,
     /// The IPv4 ranges that the hosts route other than by default, or have connections with in [`SPARE_RANGES`].
     pub used: Vec<IpNetwork>,
-    /// Always true: IPv6 was considered. The previous release refuses a switch without this.
-    pub covers_ipv6: bool,
 }
 
 /// The name of Docker's network through which Swarm's tasks reach the host, and by default of its bridge.

@@ -29,7 +29,7 @@ pub struct Release(u32, u32, u32);
 
 impl Release {
     /// The previous release, which is the oldest one whose running programs work with this one's.
-    pub const OLDEST: Release = Release(0, 8, 0);
+    pub const OLDEST: Release = Release(0, 9, 0);
 
     /// Whether a program with this version works with this one. An invalid version doesn't.
     pub fn is_supported(version: &str) -> bool {

@@ -13,8 +13,6 @@ use overlay_api::services::{ServiceDetail, ServiceInfo, describe_hold};
 use overlay_core::cluster_state::{ServiceSpec, ServiceUpdate};
 use overlay_core::health::CheckUpdate;
 use overlay_core::model::{Balancing, EndpointMode, PortSelector, ServicePort};
-use serde::Serialize;
-use serde_json::Value;
 
 use options::{CheckArgs, parse_port, parse_selector};
 use render::{one, rows, tasks};
@@ -174,17 +172,6 @@ impl From<Mode> for EndpointMode {
     }
 }
 
-/// The body of a request. It has no `hold` unless that is set, because an agent of the previous release refuses it.
-fn request(body: &impl Serialize) -> Result<Value> {
-    let mut body = serde_json::to_value(body)?;
-    for place in ["", "/balancing"] {
-        if let Some(Value::Object(fields)) = body.pointer_mut(place) {
-            fields.retain(|name, value| name != "hold" || !value.is_null());
-        }
-    }
-    Ok(body)
-}
-
 pub(super) async fn service(
     instance: &Instance,
     json: bool,
@@ -220,9 +207,7 @@ pub(super) async fn service(
                     ..Balancing::default()
                 },
             };
-            let made: ServiceInfo = repeat
-                .create(instance, "/v1/services", &request(&spec)?)
-                .await?;
+            let made: ServiceInfo = repeat.create(instance, "/v1/services", &spec).await?;
             print(json, &made, || one(&made))
         }
         ServiceCommand::Update {
@@ -245,7 +230,7 @@ pub(super) async fn service(
                 hold,
             };
             let path = format!("{}/update", path(&name));
-            let updated: ServiceInfo = post(instance, &path, &request(&update)?).await?;
+            let updated: ServiceInfo = post(instance, &path, &update).await?;
             print(json, &updated, || one(&updated))
         }
         ServiceCommand::Ls(listing) => {
@@ -282,29 +267,6 @@ pub(super) async fn service(
             let ask = async |name: &String| delete(instance, "services", name).await;
             let gone: Batch<ServiceInfo> = Batch::of(&names, ask).await;
             gone.print(json, |gone| lines(gone, |service| service.name.clone()))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_request_only_has_a_hold_that_is_set() {
-        for hold in [None, Some(0)] {
-            let update = request(&ServiceUpdate {
-                hold,
-                ..ServiceUpdate::default()
-            })
-            .unwrap();
-            let balancing = Balancing {
-                hold,
-                ..Balancing::default()
-            };
-            let create = request(&serde_json::json!({"balancing": balancing})).unwrap();
-            assert_eq!(update.get("hold").is_some(), hold.is_some());
-            assert_eq!(create["balancing"].get("hold").is_some(), hold.is_some());
         }
     }
 }

@@ -104,7 +104,6 @@ pub(super) async fn check_here(ctx: &Ctx, check: IngressCheck) -> Result<Ingress
                 .push(format!("any port may open or close ({error:#})")),
         }
     }
-    report.covers_ipv6 = true;
     let hidden = routes
         .destinations()
         .find(|route| check.to == Ingress::Overlay && overlap(*route, check.subnet));
@@ -157,7 +156,6 @@ async fn check_everywhere(ctx: &Ctx, check: &IngressCheck) -> IngressReport {
             .buffered(PARALLEL_HOSTS),
         IngressReport::default(),
     );
-    all.covers_ipv6 = true;
     while let Some((host, report)) = reports.next().await {
         let about = |text| format!("{host}: {text}");
         match report {

@@ -44,10 +44,10 @@ mod tests {
     #[test]
     fn an_old_agent_is_refused_with_the_remedy_for_its_kind() {
         for is_installed in [false, true] {
-            assert!(check_agent("0.8.0", is_installed).is_ok());
+            assert!(check_agent("0.9.0", is_installed).is_ok());
             assert!(check_agent(env!("CARGO_PKG_VERSION"), is_installed).is_ok());
-            let refusal = check_agent("0.7.0", is_installed).unwrap_err().to_string();
-            assert!(refusal.contains("upgrade to 0.8.0 first"), "{refusal}");
+            let refusal = check_agent("0.8.0", is_installed).unwrap_err().to_string();
+            assert!(refusal.contains("upgrade to 0.9.0 first"), "{refusal}");
             assert_eq!(refusal.contains("docker service rm"), is_installed);
             assert_eq!(refusal.lines().count(), 1);
         }
@@ -56,8 +56,8 @@ mod tests {
     #[test]
     fn an_old_image_is_refused_but_a_lost_log_is_not() {
         for (version, address, is_accepted) in [
-            (Some("0.8.0"), "192.0.2.1", true),
-            (Some("0.7.0"), "192.0.2.1", false),
+            (Some("0.9.0"), "192.0.2.1", true),
+            (Some("0.8.0"), "192.0.2.1", false),
             (None, "192.0.2.1", false),
             (None, "", true),
         ] {

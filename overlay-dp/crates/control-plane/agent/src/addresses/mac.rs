@@ -46,7 +46,7 @@ impl Addresses {
             });
             candidates.find(|mac| state.claim(vni, *mac).is_none())
         })?;
-        // This needs no manager. The lease follows in the background, for the hosts that run 0.8.0.
+        // It goes with the address's lease, so this needs no manager.
         own.leases.keep_mac(vni, mac);
         Some(mac)
     }

@@ -10,12 +10,12 @@ use super::*;
 use crate::transport::CloseReason;
 use crate::{RecoverOptions, state};
 
-/// The ALPN name that release 0.7.0 prefers for a protocol.
+/// The ALPN name that release 0.8.0 prefers for a protocol.
 fn old_name(protocol: &str) -> Vec<Vec<u8>> {
-    vec![format!("overlay-dp/{protocol}/10").into_bytes()]
+    vec![format!("overlay-dp/{protocol}/11").into_bytes()]
 }
 
-/// Stops a host, and completes handshakes at `addr` in its place, as release 0.7.0 would. The sockets
+/// Stops a host, and completes handshakes at `addr` in its place, as release 0.8.0 would. The sockets
 /// end with the returned tasks.
 async fn roll_back(host: &Host, addr: SocketAddr, protocol: &str) -> JoinSet<()> {
     let identity = host.cluster.parts.tls.identity(Identity::clone);
@@ -39,8 +39,8 @@ async fn roll_back(host: &Host, addr: SocketAddr, protocol: &str) -> JoinSet<()>
 
 fn refusal(subject: &str) -> String {
     format!(
-        "{subject} runs a release before 0.8.0, which can't be in one cluster with {}: upgrade it to \
-         0.8.0 first, or stop all agents and upgrade them together",
+        "{subject} runs a release before 0.9.0, which can't be in one cluster with {}: upgrade it to \
+         0.9.0 first, or stop all agents and upgrade them together",
         env!("CARGO_PKG_VERSION")
     )
 }
@@ -74,7 +74,7 @@ async fn an_outdated_host_is_reported_and_not_replaced() {
             .find(|member| member.host.id == id)
             .unwrap()
     };
-    assert_eq!(member().version.as_deref(), Some("<0.8.0"));
+    assert_eq!(member().version.as_deref(), Some("<0.9.0"));
     assert!(member().is_outdated() && member().rtt.is_none());
 
     let (expected, before) = (

@@ -1,4 +1,4 @@
-//! The bytes that contain openraft's types, as release 0.8.0 sends and stores them. postcard has no
+//! The bytes that contain openraft's types, as release 0.9.0 sends and stores them. postcard has no
 //! field names, so a new field or variant in openraft would change them without a compiler error.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +22,11 @@ use crate::wire::{
     decode_request, decode_response, encode_request, encode_response,
 };
 
-/// The format of release 0.8.0.
-const FORMAT: u8 = 11;
+/// The format of release 0.9.0.
+const FORMAT: u8 = 12;
 const SENDER: u64 = 2;
 /// The format and the envelope, with which each request begins.
-const HEAD: &str = "0b1030303030303030303030303030303032710801";
+const HEAD: &str = "0c1030303030303030303030303030303032710801";
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

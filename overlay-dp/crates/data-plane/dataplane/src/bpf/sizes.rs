@@ -3,7 +3,7 @@
 use overlay_common::layout::names;
 use overlay_common::sizes;
 
-/// A machine with this much memory, in bytes, has maps of full size. Empty, these take 120 MB.
+/// A machine with this much memory, in bytes, has maps of full size. Empty, these take 140 MiB.
 const ENOUGH: u64 = 4 << 30;
 /// Maps are made smaller by this factor at most.
 const MOST: u64 = 8;

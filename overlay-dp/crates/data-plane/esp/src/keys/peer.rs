@@ -134,8 +134,6 @@ impl Peer {
             give: if new { give(self) } else { None },
             holds: self.holds(),
             renew,
-            subspaces: true,
-            fragments: true,
             lost: self.reachability().outbound_lost(),
         }
     }

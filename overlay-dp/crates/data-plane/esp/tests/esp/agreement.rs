@@ -201,8 +201,6 @@ fn who_was_removed_is_forgotten_at_once() {
         give: Secret::new(4711, [0; 32], [0; 4]),
         holds: None,
         renew: true,
-        subspaces: true,
-        fragments: true,
         lost: false,
     };
     let mut draw = || Secret::new(5000, [0; 32], [0; 4]);

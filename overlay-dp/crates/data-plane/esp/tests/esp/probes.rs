@@ -189,18 +189,6 @@ fn a_host_behind_nat_is_not_probed() {
     assert_eq!((pair.dummies, pair.seen()), (0, Default::default()));
 }
 
-/// Release 0.8.0 only uses subspaces and fragments towards a host that names them.
-#[test]
-fn key_messages_offer_subspaces_and_fragments() {
-    let mut pair = Pair::new();
-    let mut draw = || Secret::new(1000, [0; 32], [0; 4]);
-    let (_, request) = pair.keys[0].poll(pair.now, &mut draw).unwrap();
-    let response = pair.keys[1].asked(IDS[0], &request, pair.now, &mut draw);
-    for message in [serde_json::json!(request), serde_json::json!(response)] {
-        assert_eq!([&message["subspaces"], &message["fragments"]], [true; 2]);
-    }
-}
-
 #[test]
 fn a_stopped_or_restarted_agent_is_no_alarm() {
     for seconds in [0, 60] {

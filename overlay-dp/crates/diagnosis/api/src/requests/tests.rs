@@ -168,7 +168,7 @@ fn the_entries_of_the_previous_release_are_frozen() {
     });
     assert_eq!(
         (Release::OLDEST, entries.count(), checksum),
-        (Release(0, 8, 0), 281, 4_104_408_260),
+        (Release(0, 9, 0), 281, 4_104_408_260),
         "that release's entries keep their names, and its agent refuses a new field even with its default \
          value, so leave the field out of such requests before you count it here"
     );
@@ -249,17 +249,17 @@ fn post_to_release(version: Option<&str>, path: &str) -> (Option<String>, String
 
 #[test]
 fn the_client_sends_nothing_to_an_agent_that_is_too_old() {
-    for (version, shown) in [(Some("0.7.0"), "0.7.0"), (None, "0.3.0 or earlier")] {
+    for (version, shown) in [(Some("0.8.0"), "0.8.0"), (None, "0.3.0 or earlier")] {
         let refusal = format!(
-            "the running agent has version {shown}, but this program needs 0.8.0 or later: \
-             upgrade to 0.8.0 first, or stop all agents and reboot their hosts"
+            "the running agent has version {shown}, but this program needs 0.9.0 or later: \
+             upgrade to 0.9.0 first, or stop all agents and reboot their hosts"
         );
         assert_eq!(
             post_to_release(version, "/v1/keys/rotate"),
             (Some(refusal), "GET /v1/version".to_owned())
         );
     }
-    for version in ["0.8.0", "0.9.0-rc1", "0.10.0", "1.0.0"] {
+    for version in ["0.9.0", "0.10.0-rc1", "0.10.0", "1.0.0"] {
         assert_eq!(
             post_to_release(Some(version), "/v1/keys/rotate"),
             (None, "GET /v1/version, POST /v1/keys/rotate".to_owned())
@@ -270,7 +270,7 @@ fn the_client_sends_nothing_to_an_agent_that_is_too_old() {
 #[test]
 fn an_agent_of_any_release_can_be_detached() {
     assert_eq!(
-        post_to_release(Some("0.7.0"), "/v1/detach"),
+        post_to_release(Some("0.8.0"), "/v1/detach"),
         (None, "POST /v1/detach".to_owned())
     );
 }

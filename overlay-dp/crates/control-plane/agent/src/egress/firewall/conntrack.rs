@@ -81,13 +81,12 @@ impl<'a> Ports<'a> {
         entries.filter(|(publish, _)| is_addressed(publish, flow.protocol, flow.to))
     }
 
-    /// Whether a flow leads to one of its port's backends, which may be draining. Those that were opened under
-    /// release 0.8.0 name a service's task itself.
+    /// Whether a flow leads to one of its port's backends, which may be draining.
     fn leads(&self, flow: &Flow) -> bool {
         self.find(flow).any(|(publish, backends)| {
             let index = flow.to.port() - publish.host_port;
             backends.iter().any(|backend| {
-                [backend.via, backend.ip].contains(&flow.by.ip())
+                backend.via == flow.by.ip()
                     && backend.port.checked_add(index) == Some(flow.by.port())
             })
         })
