@@ -92,10 +92,7 @@ impl Driver<'_> {
         let risks = command.action.risks(self.stacks);
         if !risks.is_empty() {
             let done = self.invoke(&arguments, None, None)?;
-            let is_named = |risk| {
-                done.stderr
-                    .contains(&format!("this risk: --accept {risk})"))
-            };
+            let is_named = |risk| done.stderr.contains(&format!("this risk: --accept {risk}"));
             if done.status.success() || !risks.iter().all(is_named) {
                 self.report_one(Rule::Consent, format!("expected a refusal for {risks:?}"));
             }

@@ -37,7 +37,8 @@ pub fn refuse_unless_accepted(
         if consent.accepts(*kind) {
             eprintln!("warning: {text}");
         } else {
-            obstacles.push(format!("{text} (to take this risk: --accept {kind})"));
+            // The remedy comes first. It may end with a command, which must still work if the rest is copied too.
+            obstacles.push(format!("{text}  # to take this risk: --accept {kind}"));
         }
     }
     if is_possible && obstacles.len() > 1 {
