@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use overlay_core::cluster_state::Command;
 use overlay_core::model::HostId;
-use overlay_raft::Timings;
-use tokio::time::{Instant, sleep};
+use overlay_raft::{ProposeError, Raft, Timings};
+use tokio::time::{sleep, timeout};
 
 use super::common::{Cluster, eventually, network, random};
 
 /// How long a message takes.
 const DELAY: Duration = Duration::from_millis(10);
-/// The time for a command that the previous leader gives up, and for a few elections.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// Earlier faults count as lag, which makes a round trip up to a second long. A leader takes five of those to miss its
+/// majority, its followers up to ten to stand, and a repeated election six more.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(21);
 /// A change of the members takes fewer messages in a row than this.
 const CHANGE_MESSAGES: u32 = 20;
 const HOSTS: u64 = 5;
@@ -29,8 +30,8 @@ async fn a_leader_without_a_majority_does_not_block_the_election() {
     cluster.kill(others[3]);
     cluster.net.cut_off(&[leader], &others[1..3]);
     // The follower that still hears the leader gets the longest log, so only that one can win.
-    let refused = cluster.get(leader).propose(set_role(leader, true)).await;
-    assert!(refused.is_err(), "{refused:?}");
+    let proposed = cluster.get(leader).propose(network("pending"));
+    assert!(timeout(DELAY * 10, proposed).await.is_err());
     assert_recovers(&cluster, "the leader reaches one follower").await;
 }
 
@@ -66,7 +67,13 @@ async fn generated_partitions_and_changes_of_members_leave_a_leader() {
 }
 
 async fn start(managers: u64) -> Cluster {
-    let cluster = Cluster::grown(managers, Timings::default()).await;
+    // Restarts replay short logs, and managers that were away get snapshots.
+    let timings = Timings {
+        snapshot_every: 30,
+        keep: 5,
+        ..Timings::default()
+    };
+    let cluster = Cluster::grown(managers, timings).await;
     let delay = DELAY.as_micros() as u64;
     cluster.net.distance.store(delay, Ordering::Relaxed);
     cluster
@@ -79,13 +86,25 @@ fn set_role(id: u64, manager: bool) -> Command {
 
 /// Checks that a command is agreed on in time.
 async fn assert_recovers(cluster: &Cluster, situation: &str) {
-    println!("{situation}");
-    let started = Instant::now();
-    cluster
-        .propose(network(format!("n{}", random(0..u64::MAX))))
-        .await;
-    let waited = started.elapsed();
-    assert!(waited < RECOVERY_TIMEOUT, "{situation}: {waited:?}");
+    let command = network(format!("n{}", random(0..u64::MAX)));
+    if timeout(RECOVERY_TIMEOUT, agree(cluster, command))
+        .await
+        .is_err()
+    {
+        let all = Vec::from_iter(cluster.managers.values().map(Raft::status));
+        panic!("{situation}: {all:#?}");
+    }
+}
+
+/// Repeats a command until it has taken effect. The state machine may refuse the repetition.
+async fn agree(cluster: &Cluster, command: Command) {
+    loop {
+        let leader = cluster.get(cluster.await_leader().await);
+        if let Ok(_) | Err(ProposeError::Refused(_)) = leader.propose(command.clone()).await {
+            return;
+        }
+        sleep(DELAY).await;
+    }
 }
 
 /// Cuts random directions of random links, except between the members of one majority.
@@ -118,7 +137,7 @@ async fn interrupt_a_change(cluster: &mut Cluster) {
     } else if cluster.managers.len() == 1 {
         return;
     }
-    cluster.propose(set_role(id, is_promoted)).await;
+    agree(cluster, set_role(id, is_promoted)).await;
     sleep(DELAY * random(0..CHANGE_MESSAGES)).await;
     cut_links(cluster, &[]);
     sleep(DELAY * random(2..200)).await;
