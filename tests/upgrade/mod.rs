@@ -5,7 +5,7 @@
 //!                                      └─ outside
 //! ```
 //!
-//! The other version is the released one, which `cargo xtask ci` builds and names in
+//! The other version is the released one, which `cargo xtask tiers upgrade` builds and names in
 //! `OVERLAY_DP_PREVIOUS_BIN`. Or it is one whose maps have another
 //! layout: which is made by giving what an agent has left another version's name.
 

@@ -1,4 +1,7 @@
 //! Recoveries that involve an earlier release: its backups, and its workers.
+//!
+//! The backups of 0.3.0 to 0.5.0 need hosts of their own, because their NAT traversal opens ports on all addresses. The
+//! crate `overlay-cluster` restores the others without a data plane.
 
 use std::path::Path;
 
@@ -14,16 +17,6 @@ const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released")
 /// What most backups have.
 const NETWORKS: &str = "lan secret uber-net";
 const SERVICES: &str = "db web";
-
-#[test]
-fn a_backup_of_0_1_0_restores() {
-    restores("bed39b3", NETWORKS, SERVICES, "web-only");
-}
-
-#[test]
-fn a_backup_of_0_2_0_restores() {
-    restores("3c76982", NETWORKS, SERVICES, "by-name web-only");
-}
 
 #[test]
 fn a_backup_of_0_3_0_restores() {
@@ -53,21 +46,6 @@ fn a_backup_of_0_5_0_restores() {
         &format!("{SERVICES} ftp task updating wandering"),
         &format!("by-name web-only smtp try list {}", numbered_policies()),
     );
-}
-
-#[test]
-fn a_backup_of_0_6_0_restores() {
-    restores("8dbaa35b", "lan shop_default", "shop_db shop_web", "out");
-}
-
-#[test]
-fn a_backup_of_0_7_0_restores() {
-    restores("daa51f7a", NETWORKS, "web", "out");
-}
-
-#[test]
-fn a_backup_of_0_8_0_restores() {
-    restores("32db2f02", NETWORKS, "web", "out");
 }
 
 fn numbered_policies() -> String {

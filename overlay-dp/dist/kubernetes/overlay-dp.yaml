@@ -315,4 +315,4 @@ spec:
         - name: config
           configMap:
             name: overlay-dp
-# Generated from ../helm by 'cargo xtask manifests': d81ba49874a58483
+# Generated from ../helm by 'cargo xtask manifests': 1b6deeb3c9df4edd

@@ -84,4 +84,4 @@ spec:
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf
-# Generated from ../helm by 'cargo xtask manifests': da81ed2a07e1a2fe
+# Generated from ../helm by 'cargo xtask manifests': 5837c62e30abb807

@@ -278,7 +278,7 @@ fn evaluate<T: Tables>(
 /// endpoint's address as that of the peer.
 ///
 /// A sender's own host has checked its address. But an [offloaded checksum](crate::punt::Kind::ToCheck) can
-/// overwrite it afterwards, in a jumbo frame or on a host with release 0.8.0.
+/// overwrite it afterwards, in a jumbo frame.
 #[inline(always)]
 fn identify<T: Tables>(tables: &T, scratch: &mut Scratch, direction: Direction) -> bool {
     let Scratch {

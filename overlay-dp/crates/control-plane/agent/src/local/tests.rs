@@ -357,6 +357,17 @@ fn what_release_0_6_0_wrote_is_read() {
     assert!(labels.ignored_options[0].contains("overlay-dp.typo"));
 }
 
+#[test]
+fn what_release_0_9_0_wrote_is_read() {
+    let state = LocalState::load(samples::copy("761af549/h1").path()).unwrap();
+    let task = state
+        .ports()
+        .find(|port| port.endpoint.is_task_of("shop_web"))
+        .unwrap();
+    assert!(task.endpoint.stack.is("shop"));
+    assert_eq!(task.labels.stack.as_deref(), Some("shop"));
+}
+
 /// The samples up to release 0.3.0 have these ports on their manager, and later ones have `more_ports`.
 fn check_manager(dir: &str, more_ports: &[&str]) {
     let state = JournalFile::open(samples::copy(dir).path()).unwrap().state;

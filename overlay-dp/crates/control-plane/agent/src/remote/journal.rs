@@ -328,6 +328,17 @@ mod tests {
     }
 
     #[test]
+    fn what_release_0_9_0_wrote_is_read() {
+        let copy = samples::copy("761af549/endpoints");
+        let journal = Journal::open(copy.path().into(), Some(1_799_549_185_849_553), 1).unwrap();
+        let endpoints = &journal.read()[&HostId(0xe94f_c1db_ef58_a471)].endpoints;
+        let task = endpoints
+            .iter()
+            .find(|endpoint| endpoint.is_task_of("shop_web"));
+        assert!(task.unwrap().stack.is("shop"));
+    }
+
+    #[test]
     fn what_release_0_8_0_wrote_is_read() {
         let copy = samples::copy("32db2f02/endpoints");
         let journal = Journal::open(copy.path().into(), Some(1_799_057_701_453_183), 1).unwrap();

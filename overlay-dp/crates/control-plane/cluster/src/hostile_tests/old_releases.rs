@@ -170,7 +170,9 @@ async fn a_join_at_an_outdated_manager_leaves_nothing() {
 /// The samples of 0.3.0 to 0.5.0 are left out: their NAT traversal would open ports on all addresses.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_cluster_resumes_from_the_state_of_a_release() {
-    let commits = ["bed39b3", "3c76982", "8dbaa35b", "daa51f7a", "32db2f02"];
+    let commits = [
+        "bed39b3", "3c76982", "8dbaa35b", "daa51f7a", "32db2f02", "761af549",
+    ];
     let resumed = (143..)
         .zip(commits)
         .map(|(test, commit)| resume_sample(test, commit));

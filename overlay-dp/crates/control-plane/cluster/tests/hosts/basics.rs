@@ -401,6 +401,8 @@ fn what_the_released_versions_stored_is_read() {
         ("daa51f7a/h2", false, "172.31.1.5:2377"),
         ("32db2f02/h1", true, "172.31.1.5:2377"),
         ("32db2f02/h2", false, "172.31.1.5:2377"),
+        ("761af549/h1", true, "10.0.1.5:2377"),
+        ("761af549/h2", false, "10.0.1.5:2377"),
     ] {
         let dir = std::path::Path::new(released).join(host).join("cluster");
         let stored = stored(&dir).unwrap().unwrap();

@@ -1,5 +1,6 @@
 //! Clusters of hosts in one process, on loopback addresses.
 
+mod backups;
 mod basics;
 mod ca_rotation;
 mod common;

@@ -63,6 +63,42 @@ async fn a_wrong_secret_is_refused_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_limited_token_is_used_up() {
+    let one = first(170).await;
+    let join_with = async |manager, uses| {
+        let limited = one
+            .cluster
+            .token_create(manager, None, Some(uses))
+            .await
+            .unwrap();
+        let (addr, token) = (one.control_addr(), one.cluster.token_of(&limited).unwrap());
+        (limited.id(), Start::Join { addr, token })
+    };
+    let ((_, once), (id, twice)) = (join_with(false, 1).await, join_with(true, 2).await);
+    let [second, third] = [(); 2].map(|()| TempDir::new().unwrap());
+    let configs = [config(170, 2, &second), config(170, 3, &third)];
+
+    let worker = start(second, configs[0].clone(), once.clone()).await;
+    let error = refused(configs[1].clone(), once).await.to_string();
+    assert!(error.contains("used up"), "{error}");
+    let denied = worker.cluster.token_create(false, None, Some(1)).await;
+    assert!(denied.is_err_and(|error| error.to_string().contains("manager")));
+
+    let manager = start(third, configs[1].clone(), twice).await;
+    let promoted = async {
+        while manager.cluster.limited_tokens().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), promoted)
+        .await
+        .expect("it has the secrets");
+    let left = manager.cluster.limited_tokens().await.unwrap();
+    let left = Vec::from_iter(left.iter().map(|token| (token.id(), token.uses)));
+    assert_eq!(left, [(id, Some(1))]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_clusters_token_is_not_even_sent() {
     log();
     let one = first(31).await;

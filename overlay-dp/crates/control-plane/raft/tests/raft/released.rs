@@ -19,7 +19,7 @@ struct Sample {
     check: fn(&StateMachine, HostId),
 }
 
-const SAMPLES: [Sample; 8] = [
+const SAMPLES: [Sample; 9] = [
     Sample {
         commit: "bed39b3",
         manager: HostId(0x460a_2ab6_c9b4_4935),
@@ -59,6 +59,11 @@ const SAMPLES: [Sample; 8] = [
         commit: "32db2f02",
         manager: HostId(0x5932_6092_3d33_b009),
         check: check_0_7_0_and_0_8_0,
+    },
+    Sample {
+        commit: "761af549",
+        manager: HostId(0x1d1d_70e5_8381_4b6b),
+        check: check_0_9_0,
     },
 ];
 
@@ -154,6 +159,34 @@ fn check_0_7_0_and_0_8_0(machine: &StateMachine, manager: HostId) {
     let rule = &state.policy("out").unwrap().rule;
     assert_eq!(rule.to.to_string(), "dns:outside.example");
     assert_eq!(rule.ports.as_ref().unwrap().to_string(), "80,443");
+}
+
+/// It has what format 12 has added.
+fn check_0_9_0(machine: &StateMachine, manager: HostId) {
+    let state = machine.state();
+    assert_eq!(overlay_core::format::needed(state).number(), 12);
+    assert_eq!(state.host(manager).unwrap().name, "host1");
+    assert_eq!(
+        state.policy("shop").unwrap().rule.from.to_string(),
+        "stack:shop"
+    );
+    assert!(state.policy("gone").is_none());
+    let (network, waiting) = state.waiting_with("later").unwrap();
+    assert_eq!(
+        (&**network, waiting.default),
+        ("closed", overlay_core::policy::DefaultAction::Deny)
+    );
+    let [db, web] = ["db", "shop_web"].map(|name| state.service(name).unwrap());
+    assert_eq!(
+        [db, web].map(|service| service.balancing.hold),
+        [Some(10), Some(45)]
+    );
+    let swarm = web.swarm.as_ref().unwrap();
+    assert!(swarm.resolves_unready);
+    assert_eq!(
+        swarm.check.as_ref().unwrap().probe.to_string(),
+        "http:80/hostname"
+    );
 }
 
 /// What the samples up to release 0.5.0 have. Later ones have `more_networks`.

@@ -339,6 +339,14 @@ mod tests {
     }
 
     #[test]
+    fn what_release_0_9_0_wrote_is_read() {
+        sample("761af549").read(|records| {
+            assert!(records.has_policy_labels);
+            assert_eq!((records.networks.len(), records.endpoints.len()), (1, 1));
+        });
+    }
+
+    #[test]
     fn what_release_0_6_0_wrote_is_read() {
         sample("8dbaa35b").read(|records| {
             assert_eq!(

@@ -228,12 +228,12 @@ mod tests {
             )
         };
         for (version, address, is_accepted) in [
-            (Some("0.8.0"), "192.0.2.2", true),
-            (Some("0.8.1"), "192.0.2.2", false),
+            (Some("0.9.0"), "192.0.2.2", true),
+            (Some("0.9.1"), "192.0.2.2", false),
             (None, "192.0.2.2", false),
             (None, "", true),
         ] {
-            let reports = vec![report(Some("0.8.0"), "192.0.2.1"), report(version, address)];
+            let reports = vec![report(Some("0.9.0"), "192.0.2.1"), report(version, address)];
             assert_eq!(
                 check_one_release(&reports).is_ok(),
                 is_accepted,
