@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::cni::{Runtime, conf};
-use overlay_lab::{Background, Done, Host, LabSpec, Overlay, test};
+use overlay_lab::{Background, Done, Host, Lab, LabSpec, Overlay, cases, test};
 
 use crate::BIN;
 
@@ -113,7 +113,7 @@ fn commands_and_plugins_leave_an_old_agent_alone() {
             }
         });
 
-        let remedy = "upgrade to 0.8.0 first, or stop all agents";
+        let remedy = "upgrade to 0.9.0 first, or stop all agents";
         let outputs = ["network create net", "status", "verify", "version"]
             .map(|line| host.overlay_any(line));
         let config = conf(
@@ -127,10 +127,10 @@ fn commands_and_plugins_leave_an_old_agent_alone() {
         let [refused @ .., version] = outputs;
         for done in refused {
             let done = done?;
-            done.fails_with(&["version 0.7.0", remedy])?;
+            done.fails_with(&["version 0.8.0", remedy])?;
             ensure!(done.stderr.lines().count() == 1, "{done:?}");
         }
-        ensure!(version?.ok()?.contains("agent   0.7.0"));
+        ensure!(version?.ok()?.contains("agent   0.8.0"));
         let added = added?;
         ensure!(
             !added.status.success() && added.stdout.contains(remedy),
@@ -144,9 +144,9 @@ fn commands_and_plugins_leave_an_old_agent_alone() {
     });
 }
 
-/// Answers each request on a connection with the version 0.7.0, and passes its first line on.
+/// Answers each request on a connection with the version 0.8.0, and passes its first line on.
 fn serve_as_old_agent(mut stream: &UnixStream, requests: &mpsc::Sender<String>) {
-    const BODY: &str = r#"{"version":"0.7.0"}"#;
+    const BODY: &str = r#"{"version":"0.8.0"}"#;
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
     while let Some(request) = lines.next() {
         lines.find(String::is_empty);
@@ -367,172 +367,181 @@ fn wrong_arguments_are_json_errors_when_json_is_asked_for() -> Result<()> {
 }
 
 #[test]
-fn networks_and_containers_that_can_not_be() {
+fn commands_that_can_not_work() {
     test(BIN, LabSpec::default(), |lab| {
-        let overlay = Overlay::start(lab, "")?;
-        let host = lab.host(1);
-        let before = everything(host)?;
-        let taken = overlay.c(1).ip.to_string();
-        let long = "x".repeat(64);
-        let spare = lab.add_container("spare")?;
-        let spare = spare.name();
-        let add = |rest: &str| format!("container add {rest}");
-        let onto = |rest: &str| add(&format!("new --network uber-net --netns {rest}"));
-        for (line, words) in [
-            ("network create uber-net".to_owned(), ["uber-net", ""]),
-            (
-                "network create bad/name".to_owned(),
-                ["bad/name", "letters"],
-            ),
-            (format!("network create {long}"), ["63", ""]),
-            // The underlay's own subnet, another network's, and one without room.
-            (
-                "network create n --subnet 172.31.1.0/24".to_owned(),
-                ["172.31.1.0/24", ""],
-            ),
-            (
-                "network create n --subnet 172.31.0.0/16".to_owned(),
-                ["172.31.1.0/24", ""],
-            ),
-            (
-                "network create n --subnet 10.0.0.0/24".to_owned(),
-                ["uber-net", ""],
-            ),
-            (
-                "network create n --subnet 10.9.0.0/32".to_owned(),
-                ["10.9.0.0/32", ""],
-            ),
-            (
-                "network create n --subnet 10.9.0.0/24 --gateway 10.8.0.1".to_owned(),
-                ["10.8.0.1", ""],
-            ),
-            (
-                format!("network create n --vni {}", overlay.network["vni"]),
-                ["uber-net", ""],
-            ),
-            ("network rm nosuch".to_owned(), ["nosuch", ""]),
-            ("network inspect nosuch".to_owned(), ["nosuch", ""]),
-            // A name that is mistyped is no network without containers.
-            (
-                "container ls --network nosuch".to_owned(),
-                ["nosuch", "network ls"],
-            ),
-            (
-                "fdb show --network nosuch".to_owned(),
-                ["nosuch", "network ls"],
-            ),
-            ("network rm uber-net".to_owned(), ["uber-net", "container"]),
-            (
-                add(&format!("new --network nosuch --netns {spare}")),
-                ["nosuch", ""],
-            ),
-            (onto("nosuch"), ["nosuch", ""]),
-            (onto("/run/nosuch"), ["/run/nosuch", ""]),
-            // A file, but no namespace.
-            (onto("/etc/passwd"), ["/etc/passwd", ""]),
-            // Above any kernel.pid_max.
-            (add("new --network uber-net --pid 4194305"), ["4194305", ""]),
-            (
-                add(&format!("test.1 --network uber-net --netns {spare}")),
-                ["test.1", ""],
-            ),
-            (
-                add(&format!("test.2 --network uber-net --netns {spare}")),
-                ["test.2", ""],
-            ),
-            (onto(&format!("{spare} --ip {taken}")), [&taken, ""]),
-            (
-                onto(&format!("{spare} --ip 10.0.0.1")),
-                ["10.0.0.1", "gateway"],
-            ),
-            (
-                onto(&format!("{spare} --ip 10.9.0.7")),
-                ["10.9.0.7", "10.0.0.0/24"],
-            ),
-            (
-                onto(&format!("{spare} --ifname a-name-too-long-for-linux")),
-                ["15", ""],
-            ),
-            // test.1 has made an eth0 there.
-            (onto(lab.c(1).name()), ["eth0", "--ifname"]),
-            ("container rm nosuch".to_owned(), ["nosuch", ""]),
-            ("container rm test.2".to_owned(), ["test.2", "host2"]),
-            (
-                "fdb add 01:00:5e:00:00:01 --network uber-net --vtep 172.31.2.5".to_owned(),
-                ["01:00:5e:00:00:01", ""],
-            ),
-            (
-                "fdb add 02:42:0a:00:00:63 --network nosuch --vtep 172.31.2.5".to_owned(),
-                ["nosuch", ""],
-            ),
-            (
-                "fdb del 02:42:0a:00:00:63 --network uber-net".to_owned(),
-                ["02:42:0a:00:00:63", ""],
-            ),
-        ] {
-            let done = host.overlay_any(&line)?;
-            done.fails_with(&words)?;
-            ensure!(
-                done.stderr.trim_end().lines().count() == 1,
-                "{line}:\n{}",
-                done.stderr
-            );
-            let after = everything(host)?;
-            ensure!(after == before, "{line}:\n{before}\nhas become\n{after}");
+        let (mut overlay, host) = (Overlay::start(lab, "")?, lab.host(1));
+        cases!(
+            lab,
+            (lab, &overlay),
+            [networks_and_containers_that_can_not_be]
+        );
+        lab.without_containers()?
+            .host(1)
+            .overlay("network rm uber-net")?;
+        cases!(
+            lab,
+            (lab),
+            [one_of_several_names_that_fails_keeps_none_from_being_done]
+        );
+        while let Some(agent) = overlay.agents.pop() {
+            ensure!(agent.stop()?.success());
         }
-        Ok(overlay)
-    });
-}
-
-/// As Docker has it: what can be done is done and printed, what can't is said, each on its line.
-#[test]
-fn one_of_several_names_that_fails_keeps_none_from_being_done() {
-    let spec = LabSpec {
-        hosts: 1,
-        containers: 1,
-        ..LabSpec::default()
-    };
-    test(BIN, spec, |lab| {
-        let agent = lab.start_agent(1, "")?;
-        let host = lab.host(1);
-        let add = |name: &str, ifname: &str| {
-            let netns = lab.c(1).name();
-            host.overlay(&format!(
-                "container add {name} --network keep --netns {netns} --ifname {ifname}"
-            ))
-        };
-        for network in ["a", "b", "c", "keep"] {
-            host.overlay(&format!("network create {network}"))?;
-        }
-        add("one", "eth1")?;
-        add("two", "eth2")?;
-
-        let done = partly(host, "container rm one nosuch two never")?;
-        ensure!(done.stdout == "one (keep)\ntwo (keep)\n", "{done:?}");
-        says(&done, &["nosuch", "never"])?;
-        let done = partly(host, "network rm a nosuch b never")?;
-        ensure!(done.stdout == "a\nb\n", "{done:?}");
-        says(&done, &["nosuch", "never"])?;
-        let done = partly(host, "network rm nosuch c --json")?;
-        let gone: serde_json::Value = serde_json::from_str(&done.stdout)?;
-        ensure!(gone[0]["name"] == "c" && gone[1].is_null(), "{done:?}");
-        let error: serde_json::Value = serde_json::from_str(done.stderr.trim_end())?;
-        let error = error["error"].as_str().context("no error")?;
-        ensure!(error.contains("nosuch"), "{error}");
-        let done = partly(host, "host promote nosuch never")?;
-        ensure!(done.stdout.is_empty(), "{done:?}");
-        says(&done, &["nosuch", "never"])?;
-        let done = partly(host, "network inspect keep nosuch")?;
-        ensure!(done.stdout.starts_with("keep\n"), "{done:?}");
-        says(&done, &["nosuch"])?;
-
-        host.overlay("network rm keep")?;
-        ensure!(host.overlay_json("network ls")? == serde_json::json!([]));
-        ensure!(agent.stop()?.success());
-        lab.ends_without_agents();
         // Without an agent it is said once.
         says(&partly(host, "network rm a b c")?, &["attach"])
     });
+}
+
+fn networks_and_containers_that_can_not_be(lab: &Lab, overlay: &Overlay) -> Result<()> {
+    let host = lab.host(1);
+    let before = everything(host)?;
+    let taken = overlay.c(1).ip.to_string();
+    let long = "x".repeat(64);
+    let spare = lab.add_container("spare")?;
+    let spare = spare.name();
+    let add = |rest: &str| format!("container add {rest}");
+    let onto = |rest: &str| add(&format!("new --network uber-net --netns {rest}"));
+    for (line, words) in [
+        ("network create uber-net".to_owned(), ["uber-net", ""]),
+        (
+            "network create bad/name".to_owned(),
+            ["bad/name", "letters"],
+        ),
+        (format!("network create {long}"), ["63", ""]),
+        // The underlay's own subnet, another network's, and one without room.
+        (
+            "network create n --subnet 172.31.1.0/24".to_owned(),
+            ["172.31.1.0/24", ""],
+        ),
+        (
+            "network create n --subnet 172.31.0.0/16".to_owned(),
+            ["172.31.1.0/24", ""],
+        ),
+        (
+            "network create n --subnet 10.0.0.0/24".to_owned(),
+            ["uber-net", ""],
+        ),
+        (
+            "network create n --subnet 10.9.0.0/32".to_owned(),
+            ["10.9.0.0/32", ""],
+        ),
+        (
+            "network create n --subnet 10.9.0.0/24 --gateway 10.8.0.1".to_owned(),
+            ["10.8.0.1", ""],
+        ),
+        (
+            format!("network create n --vni {}", overlay.network["vni"]),
+            ["uber-net", ""],
+        ),
+        ("network rm nosuch".to_owned(), ["nosuch", ""]),
+        ("network inspect nosuch".to_owned(), ["nosuch", ""]),
+        // A name that is mistyped is no network without containers.
+        (
+            "container ls --network nosuch".to_owned(),
+            ["nosuch", "network ls"],
+        ),
+        (
+            "fdb show --network nosuch".to_owned(),
+            ["nosuch", "network ls"],
+        ),
+        ("network rm uber-net".to_owned(), ["uber-net", "container"]),
+        (
+            add(&format!("new --network nosuch --netns {spare}")),
+            ["nosuch", ""],
+        ),
+        (onto("nosuch"), ["nosuch", ""]),
+        (onto("/run/nosuch"), ["/run/nosuch", ""]),
+        // A file, but no namespace.
+        (onto("/etc/passwd"), ["/etc/passwd", ""]),
+        // Above any kernel.pid_max.
+        (add("new --network uber-net --pid 4194305"), ["4194305", ""]),
+        (
+            add(&format!("test.1 --network uber-net --netns {spare}")),
+            ["test.1", ""],
+        ),
+        (
+            add(&format!("test.2 --network uber-net --netns {spare}")),
+            ["test.2", ""],
+        ),
+        (onto(&format!("{spare} --ip {taken}")), [&taken, ""]),
+        (
+            onto(&format!("{spare} --ip 10.0.0.1")),
+            ["10.0.0.1", "gateway"],
+        ),
+        (
+            onto(&format!("{spare} --ip 10.9.0.7")),
+            ["10.9.0.7", "10.0.0.0/24"],
+        ),
+        (
+            onto(&format!("{spare} --ifname a-name-too-long-for-linux")),
+            ["15", ""],
+        ),
+        // test.1 has made an eth0 there.
+        (onto(lab.c(1).name()), ["eth0", "--ifname"]),
+        ("container rm nosuch".to_owned(), ["nosuch", ""]),
+        ("container rm test.2".to_owned(), ["test.2", "host2"]),
+        (
+            "fdb add 01:00:5e:00:00:01 --network uber-net --vtep 172.31.2.5".to_owned(),
+            ["01:00:5e:00:00:01", ""],
+        ),
+        (
+            "fdb add 02:42:0a:00:00:63 --network nosuch --vtep 172.31.2.5".to_owned(),
+            ["nosuch", ""],
+        ),
+        (
+            "fdb del 02:42:0a:00:00:63 --network uber-net".to_owned(),
+            ["02:42:0a:00:00:63", ""],
+        ),
+    ] {
+        let done = host.overlay_any(&line)?;
+        done.fails_with(&words)?;
+        ensure!(
+            done.stderr.trim_end().lines().count() == 1,
+            "{line}:\n{}",
+            done.stderr
+        );
+        let after = everything(host)?;
+        ensure!(after == before, "{line}:\n{before}\nhas become\n{after}");
+    }
+    Ok(())
+}
+
+/// As Docker has it: what can be done is done and printed, what can't is said, each on its line.
+fn one_of_several_names_that_fails_keeps_none_from_being_done(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let add = |name: &str, ifname: &str| {
+        let netns = lab.c(1).name();
+        host.overlay(&format!(
+            "container add {name} --network keep --netns {netns} --ifname {ifname}"
+        ))
+    };
+    for network in ["a", "b", "c", "keep"] {
+        host.overlay(&format!("network create {network}"))?;
+    }
+    add("one", "eth1")?;
+    add("two", "eth2")?;
+
+    let done = partly(host, "container rm one nosuch two never")?;
+    ensure!(done.stdout == "one (keep)\ntwo (keep)\n", "{done:?}");
+    says(&done, &["nosuch", "never"])?;
+    let done = partly(host, "network rm a nosuch b never")?;
+    ensure!(done.stdout == "a\nb\n", "{done:?}");
+    says(&done, &["nosuch", "never"])?;
+    let done = partly(host, "network rm nosuch c --json")?;
+    let gone: serde_json::Value = serde_json::from_str(&done.stdout)?;
+    ensure!(gone[0]["name"] == "c" && gone[1].is_null(), "{done:?}");
+    let error: serde_json::Value = serde_json::from_str(done.stderr.trim_end())?;
+    let error = error["error"].as_str().context("no error")?;
+    ensure!(error.contains("nosuch"), "{error}");
+    let done = partly(host, "host promote nosuch never")?;
+    ensure!(done.stdout.is_empty(), "{done:?}");
+    says(&done, &["nosuch", "never"])?;
+    let done = partly(host, "network inspect keep nosuch")?;
+    ensure!(done.stdout.starts_with("keep\n"), "{done:?}");
+    says(&done, &["nosuch"])?;
+
+    host.overlay("network rm keep")?;
+    ensure!(host.overlay_json("network ls")? == serde_json::json!([]));
+    Ok(())
 }
 
 fn partly(host: &Host, line: &str) -> Result<Done> {

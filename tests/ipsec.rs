@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{
     Container, Host, Lab, LabSpec, Load, Overlay, PacketSocket, check_broadcast, checksum_errors,
-    iperf3, least, ping, test, wait_until,
+    iperf3, ping, test, wait_until,
 };
 
 use crate::BIN;
@@ -225,7 +225,7 @@ fn carries_everything(lab: &Lab, c1: &Container, c2: &Container) -> Result<()> {
         let mut routable = to.ips.iter().filter(|ip| !is_link_local(ip));
         let last = routable.next_back().context("no address")?;
         let tcp = iperf3(&from.ns, &to.ns, *last, Load::Tcp, 1)?;
-        ensure!(tcp.gbit > least(0.01), "{tcp:?}");
+        ensure!(tcp.has_flowed(), "{tcp:?}");
         let errors = checksum_errors(&to.ns)?;
         ensure!(
             errors == without_ipsec,

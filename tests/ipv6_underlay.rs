@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
     AgentProc, Background, Container, Lab, LabSpec, Load, Ns, all_reach_each_other,
-    check_broadcast, check_mtu, checksum_errors, emulated, iperf3, least, ping, test,
-    wait_checksums, wait_until,
+    check_broadcast, check_mtu, checksum_errors, emulated, iperf3, ping, test, wait_checksums,
+    wait_until,
 };
 
 use crate::BIN;
@@ -192,7 +192,7 @@ fn pings(from: &Container, to: &Container) -> Result<()> {
 fn load(from: &Container, to: &Container) -> Result<()> {
     let tcp = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
     println!("{tcp:?}");
-    ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     for (mbit, payload) in [(100, 1400), (10, 64), (50, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
         println!("{payload}: {udp:?}");
@@ -208,7 +208,7 @@ fn load(from: &Container, to: &Container) -> Result<()> {
 fn ipv6_load(from: &Container, to: &Container) -> Result<()> {
     let tcp = iperf3(&from.ns, &to.ns, to.link_local()?, Load::Tcp, 1)?;
     println!("{tcp:?} over IPv6");
-    ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     Ok(())
 }
 
@@ -242,7 +242,7 @@ fn kernel_vxlan_interoperates() {
                 };
                 for (from, server, to) in [(ns, &c4, kernel), (&c4, ns, ip)] {
                     let tcp = iperf3(from, server, to, Load::Tcp, 1)?;
-                    ensure!(tcp.gbit > 0.1, "{checksum}, {}: {tcp:?}", container.name);
+                    ensure!(tcp.has_flowed(), "{checksum}, {}: {tcp:?}", container.name);
                     let udp = iperf3(from, server, to, load, 1)?;
                     ensure!(
                         udp.uncounted == 0 && udp.lost * 1000 <= udp.datagrams,

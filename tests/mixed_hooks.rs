@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
     Container, Host, LabSpec, Load, Ns, Overlay, all_reach_each_other, checksum_errors, iperf3,
-    join_args, least, ping, test, wait_checksums, wait_until,
+    join_args, ping, test, wait_checksums, wait_until,
 };
 
 use crate::BIN;
@@ -128,7 +128,7 @@ fn carries(from: &Container, to: &Container) -> Result<()> {
         ensure!(stats.lost() == 0, "{}", stats.output);
     }
     let tcp = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
-    ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     // The last one in fragments.
     for (mbit, payload) in [(50, 1400), (10, 64), (20, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;

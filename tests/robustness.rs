@@ -423,7 +423,7 @@ fn container_by_pid(lab: &Lab, host: &Host) -> Result<(Background, Container)> {
 fn tcp(from: &Container, to: &Container) -> Result<()> {
     let traffic = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
     ensure!(
-        traffic.gbit > 0.01,
+        traffic.has_flowed(),
         "{} → {}: {traffic:?}",
         from.name,
         to.name

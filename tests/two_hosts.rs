@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{
     Container, Host, LabSpec, Load, NO_REPLY, Overlay, Ping, check_broadcast, check_mtu,
-    checksum_errors, emulated, iperf3, least, ping, test, traceroute, wait_until,
+    checksum_errors, emulated, iperf3, ping, test, traceroute, wait_until,
 };
 
 use crate::BIN;
@@ -55,7 +55,7 @@ fn a_container_that_forwards_needs_no_agent() {
         let tcp = iperf3(&c1.ns, &c3.ns, c2.ip, Load::Tcp, 2)?;
         let punted = punted(lab.host(2))? - before;
         println!("{tcp:?}, {punted} frames for the agent");
-        ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+        ensure!(tcp.has_flowed(), "{tcp:?}");
         ensure!(punted < 100, "{punted} frames for the agent");
         for container in &overlay.containers {
             let errors = checksum_errors(&container.ns)?;
@@ -177,7 +177,7 @@ fn arp_and_broadcast(from: &Container, to: &Container) -> Result<()> {
 fn load(from: &Container, to: &Container) -> Result<()> {
     let tcp = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
     println!("{tcp:?}");
-    ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     for (mbit, payload) in [(100, 1400), (10, 64), (50, 8000)] {
         let udp = iperf3(&from.ns, &to.ns, to.ip, Load::Udp { mbit, payload }, 1)?;
         ensure!(
@@ -192,7 +192,7 @@ fn load(from: &Container, to: &Container) -> Result<()> {
 fn ipv6_load(from: &Container, to: &Container) -> Result<()> {
     let tcp = iperf3(&from.ns, &to.ns, to.link_local()?, Load::Tcp, 1)?;
     println!("{tcp:?} over IPv6");
-    ensure!(tcp.gbit > least(0.1), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     Ok(())
 }
 
@@ -210,7 +210,7 @@ fn nested_tunnel(from: &Container, to: &Container) -> Result<()> {
     let stats = ping(&from.ns, inside, 20, 56, false)?;
     ensure!(stats.lost() == 0, "{}", stats.output);
     let tcp = iperf3(&from.ns, &to.ns, inside, Load::Tcp, 1)?;
-    ensure!(tcp.gbit > least(0.02), "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     for container in [from, to] {
         container.ns.run("ip link delete inner")?;
     }

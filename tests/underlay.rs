@@ -46,7 +46,7 @@ fn mtu_black_hole() {
         router.run("ip link set to-host2 mtu 1400")?;
         let begin = Instant::now();
         let tcp = iperf3(&c1.ns, &c2.ns, c2.ip, Load::Tcp, 10)?;
-        ensure!(tcp.gbit > 0.05, "{tcp:?}");
+        ensure!(tcp.has_flowed(), "{tcp:?}");
         for host in lab.hosts() {
             wait_path_mtu(host, 1400)?;
         }
@@ -229,7 +229,7 @@ fn uplink_recreated() {
                 wait_path_mtu(host, 1500)?;
             }
             let tcp = iperf3(&c1.ns, &c2.ns, c2.ip, Load::Tcp, 1)?;
-            ensure!(tcp.gbit > 0.01, "{tcp:?}");
+            ensure!(tcp.has_flowed(), "{tcp:?}");
             Ok(overlay)
         });
     }

@@ -85,7 +85,7 @@ fn more_than_there_is_room_for_is_all_found() {
         all.fdb
             .insert(FdbKey::new(VNI, mac(ip)), FdbEntry::remote(map_v4(vtep)));
     }
-    let mut object = Object::load_with(&all, 0, |loader| {
+    let mut object = Object::load_with(&all, |loader| {
         loader.map_max_entries(names::FDB, 2 * u32::from(MANY));
     });
     for hook in PORT {

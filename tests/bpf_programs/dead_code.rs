@@ -11,7 +11,7 @@ use super::world::tables;
 #[ignore = "only makes sense in a guest of 'cargo xtask kernels'"]
 fn print_kept_instructions() {
     // These are an agent's settings on Linux 6.1.
-    let mut object = Object::load_with(&tables(), 0, |loader| {
+    let mut object = Object::load_with(&tables(), |loader| {
         loader
             .override_global(names::CT_CAPACITY, &1024_u32, true)
             .override_global(names::SINGLE_UDP, &1_u8, true)

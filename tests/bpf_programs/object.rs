@@ -2,6 +2,7 @@
 //! BPF_PROG_TEST_RUN.
 
 use std::fs;
+use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,6 +20,9 @@ use overlay_common::policy::RuleKey;
 use overlay_common::source_line::SourceLine;
 use overlay_common::verdict::testing::Memory;
 use overlay_common::{punt, sizes};
+use parking_lot::Mutex;
+
+use super::syscall::clear_map;
 
 /// The size of the LRU maps with [`Object::load_tracking`].
 pub const LRU_ROOM: u32 = 1024;
@@ -106,14 +110,32 @@ pub struct Loaded {
     pub took: Duration,
 }
 
-/// The loaded object. Its programs are loaded when they first run, because that takes longer than most tests.
+/// What is fixed when the object is loaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Configuration {
+    /// The level up to which the programs log.
+    Logging(u8),
+    /// The room for established connections.
+    Tracking(u32),
+}
+
+/// The objects that no test uses at the moment. Verifying their programs takes longer than most tests, so the next
+/// test with the same configuration gets them with cleared maps.
+static IDLE: Mutex<Vec<(Configuration, Ebpf)>> = Mutex::new(Vec::new());
+
+/// The loaded object. Its programs are loaded when they first run.
 pub struct Object {
-    bpf: Ebpf,
+    bpf: Lease,
     drops: Vec<u64>,
     stats: Vec<u64>,
     /// Whether counters are only read after a drop. Reading them takes most of a run's time.
     pub only_counts_drops: bool,
-    _pins: Pins,
+}
+
+/// A test's use of an object. Dropping it returns one with a configuration to the [`IDLE`] ones.
+struct Lease {
+    configuration: Option<Configuration>,
+    bpf: Option<Ebpf>,
 }
 
 impl Object {
@@ -124,51 +146,39 @@ impl Object {
 
     /// Like [`Object::load`], with the programs' log lines up to `level` (5 is all).
     pub fn load_logging(tables: &Memory, level: u8) -> Object {
-        Object::load_with(tables, level, |_| {})
+        let parse = || parse(level, |_| {});
+        Object::new(Lease::of(Configuration::Logging(level), parse), tables)
     }
 
     /// Like [`Object::load`], with room for `capacity` established connections, and LRU maps
     /// of [`LRU_ROOM`].
     pub fn load_tracking(tables: &Memory, capacity: &'static u32) -> Object {
-        Object::load_with(tables, 0, |loader| {
-            loader
-                .override_global(names::CT_CAPACITY, capacity, true)
-                .map_max_entries(names::CT_TCP, sizes::established(*capacity))
-                .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(*capacity));
-            for name in [names::CT_TRANSIENT, names::CT_ANSWERED] {
-                loader.map_max_entries(name, LRU_ROOM);
-            }
-        })
+        let parse = || {
+            parse(0, |loader| {
+                loader
+                    .override_global(names::CT_CAPACITY, capacity, true)
+                    .map_max_entries(names::CT_TCP, sizes::established(*capacity))
+                    .map_max_entries(names::CT_SWEEP, sizes::sweep_queue(*capacity));
+                for name in [names::CT_TRANSIENT, names::CT_ANSWERED] {
+                    loader.map_max_entries(name, LRU_ROOM);
+                }
+            })
+        };
+        Object::new(Lease::of(Configuration::Tracking(*capacity), parse), tables)
     }
 
-    /// Like [`Object::load_logging`], with other sizes or constants.
-    pub fn load_with(
-        tables: &Memory,
-        level: u8,
-        configure: impl FnOnce(&mut EbpfLoader<'_>),
-    ) -> Object {
-        let (object, pins) = (object_file(), Pins::create());
-        let mut loader = EbpfLoader::new();
-        for name in [
-            names::FDB,
-            names::NEIGHBOURS,
-            names::CT_TCP,
-            names::CT_SWEEP,
-        ] {
-            loader.map_max_entries(name, 1024);
-        }
-        configure(&mut loader);
-        let bpf = loader
-            .default_map_pin_directory(&pins.0)
-            .override_global("AYA_LOG_LEVEL", &level, true)
-            .load(&object)
-            .unwrap();
+    /// Like [`Object::load`], with other sizes or constants. No other test gets this object.
+    pub fn load_with(tables: &Memory, configure: impl FnOnce(&mut EbpfLoader<'_>)) -> Object {
+        let (configuration, bpf) = (None, Some(parse(0, configure)));
+        Object::new(Lease { configuration, bpf }, tables)
+    }
+
+    fn new(bpf: Lease, tables: &Memory) -> Object {
         let mut object = Object {
             bpf,
             drops: vec![0; DropReason::COUNT],
             stats: vec![0; Stat::COUNT],
             only_counts_drops: false,
-            _pins: pins,
         };
         object.fill(tables);
         object
@@ -377,6 +387,87 @@ impl Object {
         }
         records
     }
+}
+
+impl Lease {
+    /// Takes an idle object with this configuration, or else a new one from `parse`.
+    fn of(configuration: Configuration, parse: impl FnOnce() -> Ebpf) -> Lease {
+        let is_fit = |(other, _): &mut (Configuration, Ebpf)| *other == configuration;
+        let idle = IDLE.lock().extract_if(.., is_fit).next();
+        Lease {
+            configuration: Some(configuration),
+            bpf: Some(idle.map_or_else(parse, |(_, bpf)| cleared(bpf))),
+        }
+    }
+}
+
+impl Deref for Lease {
+    type Target = Ebpf;
+
+    fn deref(&self) -> &Ebpf {
+        self.bpf.as_ref().unwrap()
+    }
+}
+
+impl DerefMut for Lease {
+    fn deref_mut(&mut self) -> &mut Ebpf {
+        self.bpf.as_mut().unwrap()
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        IDLE.lock().extend(self.configuration.zip(self.bpf.take()));
+    }
+}
+
+/// Creates the object's maps. They outlive their pins.
+fn parse(log_level: u8, configure: impl FnOnce(&mut EbpfLoader<'_>)) -> Ebpf {
+    let (object, pins) = (object_file(), Pins::create());
+    let mut loader = EbpfLoader::new();
+    for name in [
+        names::FDB,
+        names::NEIGHBOURS,
+        names::CT_TCP,
+        names::CT_SWEEP,
+    ] {
+        loader.map_max_entries(name, 1024);
+    }
+    configure(&mut loader);
+    loader
+        .default_map_pin_directory(&pins.0)
+        .override_global("AYA_LOG_LEVEL", &log_level, true)
+        .load(&object)
+        .unwrap()
+}
+
+/// Removes all that a test has left in the maps.
+fn cleared(mut bpf: Ebpf) -> Ebpf {
+    for (name, map) in bpf
+        .maps_mut()
+        .filter(|(name, _)| !name.starts_with(".rodata"))
+    {
+        let info = match map {
+            Map::RingBuf(_) => {
+                let mut ring = RingBuf::try_from(map).unwrap();
+                while ring.next().is_some() {}
+                continue;
+            }
+            Map::Array(data)
+            | Map::PerCpuArray(data)
+            | Map::HashMap(data)
+            | Map::LruHashMap(data)
+            | Map::LpmTrie(data)
+            | Map::Queue(data) => data.info().unwrap(),
+            // Neither the programs nor the tests write these.
+            Map::DevMap(_) | Map::DevMapHash(_) | Map::XskMap(_) | Map::PerfEventArray(_) => {
+                continue;
+            }
+            _ => panic!("{name} is of another type"),
+        };
+        clear_map(&info).unwrap_or_else(|error| panic!("{name}: {error}"));
+    }
+    bpf
 }
 
 /// The time in conntrack entries.

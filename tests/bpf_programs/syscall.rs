@@ -1,10 +1,17 @@
 //! Requests to `bpf(2)` that aya doesn't offer.
 
 use std::io;
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::ptr::{null, null_mut};
 
+use aya::maps::{MapInfo, MapType};
+
+const BPF_MAP_UPDATE_ELEM: u32 = 2;
+const BPF_MAP_DELETE_ELEM: u32 = 3;
+const BPF_MAP_GET_NEXT_KEY: u32 = 4;
 const BPF_PROG_TEST_RUN: u32 = 10;
 const BPF_OBJ_GET_INFO_BY_FD: u32 = 15;
+const BPF_MAP_LOOKUP_AND_DELETE_ELEM: u32 = 21;
 const BPF_F_TEST_SKB_CHECKSUM_COMPLETE: u32 = 1 << 2;
 
 /// The member `test` of `union bpf_attr`.
@@ -19,6 +26,16 @@ struct TestRun {
     unused: [u64; 5],
     flags: u32,
     cpu: u32,
+}
+
+/// The member of `union bpf_attr` for a map's elements.
+#[repr(C)]
+struct ElementRequest {
+    map_fd: i32,
+    padding: u32,
+    key: u64,
+    value: u64,
+    flags: u64,
 }
 
 /// The member `info` of `union bpf_attr`.
@@ -60,6 +77,45 @@ pub fn run_with_complete_sum(program: BorrowedFd<'_>, frame: &[u8]) -> io::Resul
     };
     // SAFETY: the only pointer is that of `frame`, with its length. The kernel only reads it.
     unsafe { bpf(BPF_PROG_TEST_RUN, &mut request) }
+}
+
+/// Zeroes an array, or empties a queue, a hash map or a trie.
+pub fn clear_map(map: &MapInfo) -> anyhow::Result<()> {
+    let fd = map.fd()?;
+    let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?.get() as usize;
+    let mut key = vec![0_u8; map.key_size() as usize];
+    let mut value = vec![0_u8; map.value_size().next_multiple_of(8) as usize * cpus];
+    let call = |command, key: *const u8, value: *mut u8| {
+        let mut request = ElementRequest {
+            map_fd: fd.as_fd().as_raw_fd(),
+            padding: 0,
+            key: key as u64,
+            value: value as u64,
+            flags: 0,
+        };
+        // SAFETY: each pointer is null, or has room for this map's key or for the values of all CPUs.
+        match unsafe { bpf(command, &mut request) } {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            result => result.map(|()| true),
+        }
+    };
+    match map.map_type()? {
+        MapType::Array | MapType::PerCpuArray => {
+            for index in 0..map.max_entries() {
+                let index = index.to_ne_bytes();
+                call(BPF_MAP_UPDATE_ELEM, index.as_ptr(), value.as_mut_ptr())?;
+            }
+        }
+        MapType::Queue => {
+            while call(BPF_MAP_LOOKUP_AND_DELETE_ELEM, null(), value.as_mut_ptr())? {}
+        }
+        _ => {
+            while call(BPF_MAP_GET_NEXT_KEY, null(), key.as_mut_ptr())? {
+                call(BPF_MAP_DELETE_ELEM, key.as_ptr(), null_mut())?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns `line_col` of each line record that the kernel has kept of a loaded program.

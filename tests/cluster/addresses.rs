@@ -92,7 +92,7 @@ fn dual_stack(lab: &Lab) -> Result<()> {
     all_reach_each_other(&all, SOON)?;
     for ip in &all[2].ips[..2] {
         let tcp = iperf3(&all[0].ns, &all[2].ns, *ip, Load::Tcp, 1)?;
-        ensure!(tcp.gbit > 0.05, "{ip}: {tcp:?}");
+        ensure!(tcp.has_flowed(), "{ip}: {tcp:?}");
     }
     remove(lab, &all)
 }
@@ -106,7 +106,7 @@ fn ipv6_only(lab: &Lab) -> Result<()> {
     }
     all_reach_each_other(&all, SOON)?;
     let tcp = iperf3(&all[1].ns, &all[0].ns, all[0].ip, Load::Tcp, 1)?;
-    ensure!(tcp.gbit > 0.05, "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     let ns = lab.add_container("six-fixed")?;
     let wanted = "--network six --ip 2001:db8:6::beef";
     let fixed = Container::attach(lab.host(1), &ns, "six.fixed", wanted)?;

@@ -20,46 +20,38 @@ fn refuses(lab: &Lab, number: usize, token: &str, why: &str) -> Result<()> {
     done.fails_with(&[why])
 }
 
+/// The commands. The crate `overlay-cluster` tests the joins that use a token up, without a data plane.
 #[test]
 fn limited_tokens_end() {
-    test(BIN, spec(3), |lab| {
-        let mut cluster = Cluster::start_on(lab, 1, 1, "")?;
+    test(BIN, spec(2), |lab| {
+        let agent = lab.start_agent(1, "")?;
         let manager = lab.host(1);
         let create = |options: &str| -> Result<[String; 2]> {
             let new = manager.overlay_json(&format!("token create {options}"))?;
             Ok(["id", "token"].map(|field| new[field].as_str().unwrap_or_default().to_owned()))
         };
-        let [_, once] = create("--ttl 1h --uses 1")?;
-        let [removed_id, removed] = create("--uses 5")?;
+        let [removed_id, removed] = create("--ttl 1h --uses 5")?;
         let [id, managers] = create("--ttl 0 --uses 2 --manager")?;
         // Last, because making a token forgets those that have ended.
         let [_, brief] = create("--ttl 1s")?;
         manager.overlay_fails("token create --ttl 0", &["uses"])?;
-        let join = |token: &str| format!("--join {} --token {token}", manager.ip);
-
-        cluster.join(2, &join(&once))?;
         manager.overlay(&format!("token rm {removed_id}"))?;
         wait_until("only one token is left", SOON, || {
             manager
                 .overlay("token ls -q")
                 .is_ok_and(|ids| ids.trim() == id)
         })?;
-        refuses(lab, 3, &once, "used up")?;
-        refuses(lab, 3, &brief, "expired")?;
-        refuses(lab, 3, &removed, "not valid")?;
-        let refusal = format!("a join was refused from={}", lab.host(3).ip);
+        refuses(lab, 2, &brief, "expired")?;
+        refuses(lab, 2, &removed, "not valid")?;
+        let refusal = format!("a join was refused from={}", lab.host(2).ip);
         wait_until("the log names the host", SOON, || {
             manager.log().contains(&refusal)
         })?;
-        // A member's configuration may keep its token.
-        cluster.restart_with(2, &join(&once))?;
-        lab.host(2).overlay_fails("token create", &["manager"])?;
-
-        cluster.join(3, &join(&managers))?;
-        wait_until("the new manager knows what is left", SOON, || {
-            let left = lab.host(3).overlay_json("token ls");
-            left.is_ok_and(|left| left[0]["id"] == *id && left[0]["uses_left"] == 1)
-        })?;
+        let left = manager.overlay_json("token ls")?;
+        ensure!(
+            left[0]["manager"] == true && left[0]["uses_left"] == 2,
+            "{left}"
+        );
         let secret = managers.rsplit('-').next().context("no secret")?;
         for line in [
             "attach",
@@ -77,7 +69,7 @@ fn limited_tokens_end() {
             );
         }
         ensure!(!lab.logs().contains(secret));
-        lab.verify_clean(HEALED)
+        Ok(agent)
     });
 }
 

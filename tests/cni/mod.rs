@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::cni::{Runtime, code, conf};
-use overlay_lab::{Lab, LabSpec, Ns, join_args, ping, test, wait_until};
+use overlay_lab::{Lab, LabSpec, Ns, cases, join_args, ping, test, wait_until};
 use serde_json::{Value, json};
 
 use crate::BIN;
@@ -148,34 +148,48 @@ fn link_local(mac: &str) -> Result<std::net::Ipv6Addr> {
     Ok(mac.link_local())
 }
 
-/// And no way out leads from an internal network.
 #[test]
-fn a_port_of_the_host_leads_into_the_container() {
+fn one_agent_serves_all_kinds_of_calls() {
     test(BIN, three(), |lab| {
         let agent = lab.start_agent(1, "")?;
-        let one = Runtime::new(lab.host(1));
-        let port =
-            |protocol| json!({ "hostPort": 8080, "containerPort": 80, "protocol": protocol });
-        let ports = ["tcp", "sctp"].map(port);
-        let extra = json!({ "create": true, "runtimeConfig": { "portMappings": ports } });
-        one.add(lab.c(1), "a", "", &conf("1.1.0", "uber-net", &extra))?;
-        let listener = lab.c(1).within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
-        let to = (lab.host(1).ip, 8080);
-        let client = lab.router().within(|| Ok(TcpStream::connect(to)?))?;
-        let (_, from) = listener.accept()?;
-        ensure!(from == client.local_addr()?, "{from} is not the client");
-        sctp::reaches(lab.router(), to.into(), lab.c(1), 80)?;
-        let inner = json!({ "create": true, "internal": true });
-        let added = one.add(lab.c(2), "b", "", &conf("1.1.0", "inner", &inner))?;
-        ensure!(added["routes"] == json!([]), "{added:#}");
-        let bad = json!([{ "hostPort": 8080, "containerPort": 0 }]);
-        let bad = json!({ "create": true, "runtimeConfig": { "portMappings": bad } });
-        code(
-            &one.call_in("ADD", lab.c(3), "c", &conf("1.1.0", "uber-net", &bad))?,
-            7,
-        )?;
+        cases!(
+            lab,
+            (lab.without_containers()?),
+            [
+                what_can_not_be_done_says_so,
+                a_port_of_the_host_leads_into_the_container,
+                chained::bandwidth_limits_both_directions,
+                // This one deletes a namespace.
+                garbage_is_collected_and_nothing_else,
+            ]
+        );
         Ok(agent)
     });
+}
+
+/// And no way out leads from an internal network.
+fn a_port_of_the_host_leads_into_the_container(lab: &Lab) -> Result<()> {
+    let one = Runtime::new(lab.host(1));
+    let port = |protocol| json!({ "hostPort": 8080, "containerPort": 80, "protocol": protocol });
+    let ports = ["tcp", "sctp"].map(port);
+    let extra = json!({ "create": true, "runtimeConfig": { "portMappings": ports } });
+    one.add(lab.c(1), "a", "", &conf("1.1.0", "uber-net", &extra))?;
+    let listener = lab.c(1).within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+    let to = (lab.host(1).ip, 8080);
+    let client = lab.router().within(|| Ok(TcpStream::connect(to)?))?;
+    let (_, from) = listener.accept()?;
+    ensure!(from == client.local_addr()?, "{from} is not the client");
+    sctp::reaches(lab.router(), to.into(), lab.c(1), 80)?;
+    let inner = json!({ "create": true, "internal": true });
+    let added = one.add(lab.c(2), "b", "", &conf("1.1.0", "inner", &inner))?;
+    ensure!(added["routes"] == json!([]), "{added:#}");
+    let bad = json!([{ "hostPort": 8080, "containerPort": 0 }]);
+    let bad = json!({ "create": true, "runtimeConfig": { "portMappings": bad } });
+    code(
+        &one.call_in("ADD", lab.c(3), "c", &conf("1.1.0", "uber-net", &bad))?,
+        7,
+    )?;
+    Ok(())
 }
 
 /// As after a reboot, or when a deployment is scaled up: what goes does so in between.
@@ -221,33 +235,30 @@ fn many_come_and_go_at_once() {
     });
 }
 
-#[test]
-fn garbage_is_collected_and_nothing_else() {
-    test(BIN, three(), |lab| {
-        let agents = [lab.start_agent(1, "")?];
-        let one = Runtime::new(lab.host(1));
-        let pods = conf(
-            "1.1.0",
-            "pods",
-            &json!({ "network": "uber-net", "create": true }),
-        );
-        let other = conf("1.1.0", "other", &json!({ "network": "uber-net" }));
-        one.add(lab.c(1), "a", "", &pods)?;
-        one.add(lab.c(2), "b", "", &pods)?;
-        one.add(lab.c(3), "c", "", &other)?;
-        let valid = json!([{ "containerID": "a", "ifname": "eth0" }, { "containerID": "z", "ifname": "eth0" }]);
-        let mut collect = pods.clone();
-        collect["cni.dev/valid-attachments"] = valid;
-        // One that can't be looked at any more is garbage all the same.
-        lab.c(2).delete()?;
-        one.call("GC", None, &collect)?.ok()?;
-        let left = lab.host(1).overlay_json("container ls --local")?;
-        let left = left.as_array().context("no list")?.iter();
-        let left: Vec<&Value> = left.map(|row| &row["local"]["attachment"]["id"]).collect();
-        ensure!(left == [&json!("a"), &json!("c")], "{left:?}");
-        code(&one.call("GC", None, &pods)?, 7)?;
-        Ok(agents)
-    });
+fn garbage_is_collected_and_nothing_else(lab: &Lab) -> Result<()> {
+    let one = Runtime::new(lab.host(1));
+    let pods = conf(
+        "1.1.0",
+        "pods",
+        &json!({ "network": "uber-net", "create": true }),
+    );
+    let other = conf("1.1.0", "other", &json!({ "network": "uber-net" }));
+    one.add(lab.c(1), "a", "", &pods)?;
+    one.add(lab.c(2), "b", "", &pods)?;
+    one.add(lab.c(3), "c", "", &other)?;
+    let valid =
+        json!([{ "containerID": "a", "ifname": "eth0" }, { "containerID": "z", "ifname": "eth0" }]);
+    let mut collect = pods.clone();
+    collect["cni.dev/valid-attachments"] = valid;
+    // One that can't be looked at any more is garbage all the same.
+    lab.c(2).delete()?;
+    one.call("GC", None, &collect)?.ok()?;
+    let left = lab.host(1).overlay_json("container ls --local")?;
+    let left = left.as_array().context("no list")?.iter();
+    let left: Vec<&Value> = left.map(|row| &row["local"]["attachment"]["id"]).collect();
+    ensure!(left == [&json!("a"), &json!("c")], "{left:?}");
+    code(&one.call("GC", None, &pods)?, 7)?;
+    Ok(())
 }
 
 #[test]
@@ -279,55 +290,51 @@ fn without_its_agent() {
     });
 }
 
-#[test]
-fn what_can_not_be_done_says_so() {
-    test(BIN, three(), |lab| {
-        let agent = lab.start_agent(1, "")?;
-        let one = Runtime::new(lab.host(1));
-        let version = one.call("VERSION", None, &json!({ "cniVersion": "1.0.0" }))?;
-        let version: Value = serde_json::from_str(&version.ok()?)?;
-        ensure!(version["cniVersion"] == "1.0.0", "{version}");
-        let versions = json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
-        ensure!(version["supportedVersions"] == versions, "{version}");
+fn what_can_not_be_done_says_so(lab: &Lab) -> Result<()> {
+    let one = Runtime::new(lab.host(1));
+    let version = one.call("VERSION", None, &json!({ "cniVersion": "1.0.0" }))?;
+    let version: Value = serde_json::from_str(&version.ok()?)?;
+    ensure!(version["cniVersion"] == "1.0.0", "{version}");
+    let versions = json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
+    ensure!(version["supportedVersions"] == versions, "{version}");
 
-        let missing = conf("1.1.0", "nosuch", &json!({}));
-        let no_network = one.call_in("ADD", lab.c(1), "a", &missing)?;
-        code(&no_network, 7)?;
-        ensure!(
-            no_network.stdout.contains("network create nosuch"),
-            "{}",
-            no_network.stdout
-        );
-        for (extra, expected) in [
-            (json!({ "cniVersion": "0.2.0" }), 1),
-            (json!({ "ipam": { "type": "host-local" } }), 2),
-            (json!({ "subnet": 5 }), 6),
-            (json!({ "create": true, "prevResult": {} }), 7),
-            (
-                json!({ "create": true, "runtimeConfig": { "ips": ["192.0.2.1/24"] } }),
-                100,
-            ),
-            (
-                json!({ "create": true, "runtimeConfig": { "mac": "no" } }),
-                7,
-            ),
-        ] {
-            let bad = conf("1.1.0", "uber-net", &extra);
-            let done = one.call_in("ADD", lab.c(1), "a", &bad)?;
-            code(&done, expected).with_context(|| extra.to_string())?;
-        }
-        let good = conf("1.1.0", "uber-net", &json!({ "create": true }));
-        code(&one.call("ADD", Some(("a", "eth0")), &good)?, 4)?;
-        code(&one.call("ADD", None, &good)?, 4)?;
-        code(&one.call("FROB", None, &good)?, 4)?;
-        code(&one.call_in("ADD", lab.c(1), "../a", &good)?, 4)?;
-        code(&one.call_in("CHECK", lab.c(1), "a", &good)?, 7)?;
-        code(&one.call_at("ADD", "/run/netns/nosuch", "a", &good)?, 3)?;
-        code(&one.call("ADD", None, &json!("no object"))?, 1)?;
-        let left = lab.c(1).run("ip -o link show")?;
-        ensure!(left.lines().count() == 1, "{left}");
-        Ok(agent)
-    });
+    let missing = conf("1.1.0", "nosuch", &json!({}));
+    let no_network = one.call_in("ADD", lab.c(1), "a", &missing)?;
+    code(&no_network, 7)?;
+    ensure!(
+        no_network.stdout.contains("network create nosuch"),
+        "{}",
+        no_network.stdout
+    );
+    for (extra, expected) in [
+        (json!({ "cniVersion": "0.2.0" }), 1),
+        (json!({ "ipam": { "type": "host-local" } }), 2),
+        (json!({ "subnet": 5 }), 6),
+        (json!({ "create": true, "prevResult": {} }), 7),
+        (
+            json!({ "create": true, "runtimeConfig": { "ips": ["192.0.2.1/24"] } }),
+            100,
+        ),
+        (
+            json!({ "create": true, "runtimeConfig": { "mac": "no" } }),
+            7,
+        ),
+    ] {
+        let bad = conf("1.1.0", "uber-net", &extra);
+        let done = one.call_in("ADD", lab.c(1), "a", &bad)?;
+        code(&done, expected).with_context(|| extra.to_string())?;
+    }
+    let good = conf("1.1.0", "uber-net", &json!({ "create": true }));
+    code(&one.call("ADD", Some(("a", "eth0")), &good)?, 4)?;
+    code(&one.call("ADD", None, &good)?, 4)?;
+    code(&one.call("FROB", None, &good)?, 4)?;
+    code(&one.call_in("ADD", lab.c(1), "../a", &good)?, 4)?;
+    code(&one.call_in("CHECK", lab.c(1), "a", &good)?, 7)?;
+    code(&one.call_at("ADD", "/run/netns/nosuch", "a", &good)?, 3)?;
+    code(&one.call("ADD", None, &json!("no object"))?, 1)?;
+    let left = lab.c(1).run("ip -o link show")?;
+    ensure!(left.lines().count() == 1, "{left}");
+    Ok(())
 }
 
 fn shape_is_of(result: &Value, version: &str, ns: &Ns) -> Result<()> {

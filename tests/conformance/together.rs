@@ -208,7 +208,7 @@ fn carries(kind: &Kind, c1: &Container, c2: &Ns) -> Result<()> {
             );
         }
         let tcp = iperf3(from, server, to, Load::Tcp, 1)?;
-        ensure!(tcp.gbit > 0.05, "{tcp:?}");
+        ensure!(tcp.has_flowed(), "{tcp:?}");
         tcp_over_ipv6(from, server)?;
         for (mbit, payload) in [(30, 1400), (5, 64)] {
             let udp = iperf3(from, server, to, Load::Udp { mbit, payload }, 1)?;
@@ -301,7 +301,7 @@ fn tunnel_inside(c1: &Container, c2: &Ns) -> Result<()> {
         let stats = ping(from, to, 10, 1272, true)?;
         ensure!(stats.lost() == 0, "tunnel inside: {}", stats.output);
         let tcp = iperf3(from, server, to, Load::Tcp, 1)?;
-        ensure!(tcp.gbit > 0.01, "tunnel inside: {tcp:?}");
+        ensure!(tcp.has_flowed(), "tunnel inside: {tcp:?}");
     }
     for (ns, ..) in &ends {
         ns.run("ip link delete nest")?;

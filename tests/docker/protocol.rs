@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay_lab::{AgentProc, Dockerd, Host, LabSpec, test, wait_until};
+use overlay_lab::{AgentProc, Dockerd, Host, Lab, LabSpec, cases, test, wait_until};
 use serde_json::{Value, json};
 
 use super::BIN;
@@ -118,7 +118,7 @@ fn endpoint(network: &str, id: &str, addresses: &[&str]) -> Value {
            "Interface": {"Address": addresses[0], "AddressIPv6": v6, "MacAddress": ""}})
 }
 
-fn start(lab: &overlay_lab::Lab) -> Result<(AgentProc, Plugin)> {
+fn start(lab: &Lab) -> Result<(AgentProc, Plugin)> {
     std::fs::create_dir_all(Dockerd::dir(lab, 1))?;
     let args = Dockerd::agent_args(lab, 1);
     let agent = lab.start_agent(1, &args)?;
@@ -134,131 +134,168 @@ fn one_host() -> LabSpec {
 }
 
 #[test]
-fn what_is_malformed_or_unknown_is_refused_and_harms_nothing() {
+fn one_agent_answers_all_calls() {
     test(BIN, one_host(), |lab| {
         let (agent, plugin) = start(lab)?;
-        let (status, answer) = plugin.raw("/Plugin.Activate", "")?;
-        ensure!(
-            (status, &answer["Implements"]) == (200, &json!(["NetworkDriver", "IpamDriver"])),
-            "{answer}"
+        a_docker_out_of_reach_is_reported(lab.host(1))?;
+        cases!(
+            lab,
+            (lab, &plugin),
+            [
+                both_families_have_one_number,
+                what_is_malformed_or_unknown_is_refused_and_harms_nothing,
+                a_pool_that_was_guessed_wrong_is_right_the_next_time,
+            ]
         );
-        for path in [
-            "/",
-            "/Plugin.Deactivate",
-            "/NetworkDriver.",
-            "/VolumeDriver.Create",
-            "/x.y.z",
-        ] {
-            let (status, answer) = plugin.raw(path, "{}")?;
-            ensure!(status == 404, "{path}: {status} {answer}");
-        }
-        for driver in ["NetworkDriver", "IpamDriver"] {
-            plugin.raw(&format!("/{driver}.GetCapabilities"), "")?;
-        }
-        for method in [
-            "IpamDriver.RequestPool",
-            "IpamDriver.RequestAddress",
-            "NetworkDriver.CreateNetwork",
-            "NetworkDriver.CreateEndpoint",
-            "NetworkDriver.Join",
-        ] {
-            for body in [
-                "{",
-                "[]",
-                "7",
-                "{\"Options\": 7}",
-                "\u{fffd}",
-                "{\"Pool\": {}, \"NetworkID\": [1]}",
-            ] {
-                let (status, answer) = plugin.raw(&format!("/{method}"), body)?;
-                let told = answer.get("Err").or(answer.get("Error"));
-                ensure!(status == 200 && told.is_some(), "{method} {body}: {answer}");
-            }
-        }
-        plugin.bad(
-            "IpamDriver.RequestPool",
-            json!({"Pool": "10.0.0.0/99"}),
-            &["not a subnet"],
-        )?;
-        plugin.bad(
-            "IpamDriver.RequestPool",
-            json!({"Options": {"overlay-dp.net": "x"}}),
-            &["overlay-dp.network"],
-        )?;
-        plugin.bad(
-            "IpamDriver.RequestPool",
-            json!({"Pool": "172.31.1.0/24"}),
-            &["overlaps", "route"],
-        )?;
-        plugin.bad(
-            "IpamDriver.RequestAddress",
-            json!({"PoolID": "x"}),
-            &["not an address pool"],
-        )?;
-        plugin.bad(
-            "NetworkDriver.CreateEndpoint",
-            endpoint("n", "e", &["10.0.0.2/24"]),
-            &["does not know"],
-        )?;
-        plugin.bad(
-            "NetworkDriver.Join",
-            json!({"NetworkID": "n", "EndpointID": "e"}),
-            &["does not know"],
-        )?;
-        // What is gone already is fine.
-        let none = || json!({"NetworkID": "n", "EndpointID": "e", "PoolID": "overlay-dp/10.9.0.0/24", "Address": "10.9.0.2"});
-        for method in [
-            "NetworkDriver.DeleteEndpoint",
-            "NetworkDriver.Leave",
-            "NetworkDriver.DeleteNetwork",
-            "NetworkDriver.EndpointOperInfo",
-            "NetworkDriver.DiscoverNew",
-            "NetworkDriver.ProgramExternalConnectivity",
-            "IpamDriver.ReleaseAddress",
-            "IpamDriver.ReleasePool",
-        ] {
-            plugin.good(method, none())?;
-        }
-        for (options, words) in [
-            (json!({"com.docker.network.portmap": 7}), "-p"),
-            (
-                json!({"com.docker.network.portmap": [{"Proto": 132, "Port": 80, "HostPort": 80}]}),
-                "sctp",
-            ),
-            (
-                json!({"com.docker.network.portmap": [{"Proto": 6, "Port": 80, "HostPort": 8080}]}),
-                "no endpoint",
-            ),
-        ] {
-            let mut publish = none();
-            publish["Options"] = options;
-            let method = "NetworkDriver.ProgramExternalConnectivity";
-            plugin.bad(method, publish, &[words])?;
-        }
-        plugin.good("NetworkDriver.RevokeExternalConnectivity", none())?;
-        // Another IPAM driver's pool, and no name at all.
-        let foreign = json!({"Pool": "10.5.0.0/24"});
-        plugin.bad(
-            "NetworkDriver.CreateNetwork",
-            network("n", "blue", &[&foreign]),
-            &["--ipam-driver"],
-        )?;
-        let pool = plugin.good("IpamDriver.RequestPool", json!({}))?;
-        let mut nameless = network("n", "", &[&pool]);
-        nameless["Options"] = json!({});
-        plugin.bad(
-            "NetworkDriver.CreateNetwork",
-            nameless,
-            &["-o overlay-dp.network"],
-        )?;
-        plugin.good("IpamDriver.ReleasePool", pool)?;
-        ensure!(
-            lab.host(1).overlay_json("network ls")? == json!([]),
-            "a network was left"
-        );
-        unusual_networks_are_as_asked(lab.host(1), &plugin)?;
         Ok(agent)
     });
+}
+
+/// Nothing listens at the socket that the agent was given.
+fn a_docker_out_of_reach_is_reported(host: &Host) -> Result<()> {
+    let words = [
+        "can't connect to Docker at",
+        "docker.sock",
+        "--docker-socket",
+    ];
+    let says_so = |text: &str| words.iter().all(|word| text.contains(word));
+    wait_until("the log says so", Duration::from_secs(10), || {
+        says_so(&host.log())
+    })?;
+    let (status, verify) = (host.overlay("status")?, host.overlay_any("verify")?);
+    ensure!(says_so(&status), "{status}");
+    ensure!(
+        !verify.status.success() && says_so(&verify.stdout),
+        "{verify:?}"
+    );
+    Ok(())
+}
+
+fn what_is_malformed_or_unknown_is_refused_and_harms_nothing(
+    lab: &Lab,
+    plugin: &Plugin,
+) -> Result<()> {
+    let (status, answer) = plugin.raw("/Plugin.Activate", "")?;
+    ensure!(
+        (status, &answer["Implements"]) == (200, &json!(["NetworkDriver", "IpamDriver"])),
+        "{answer}"
+    );
+    for path in [
+        "/",
+        "/Plugin.Deactivate",
+        "/NetworkDriver.",
+        "/VolumeDriver.Create",
+        "/x.y.z",
+    ] {
+        let (status, answer) = plugin.raw(path, "{}")?;
+        ensure!(status == 404, "{path}: {status} {answer}");
+    }
+    for driver in ["NetworkDriver", "IpamDriver"] {
+        plugin.raw(&format!("/{driver}.GetCapabilities"), "")?;
+    }
+    for method in [
+        "IpamDriver.RequestPool",
+        "IpamDriver.RequestAddress",
+        "NetworkDriver.CreateNetwork",
+        "NetworkDriver.CreateEndpoint",
+        "NetworkDriver.Join",
+    ] {
+        for body in [
+            "{",
+            "[]",
+            "7",
+            "{\"Options\": 7}",
+            "\u{fffd}",
+            "{\"Pool\": {}, \"NetworkID\": [1]}",
+        ] {
+            let (status, answer) = plugin.raw(&format!("/{method}"), body)?;
+            let told = answer.get("Err").or(answer.get("Error"));
+            ensure!(status == 200 && told.is_some(), "{method} {body}: {answer}");
+        }
+    }
+    plugin.bad(
+        "IpamDriver.RequestPool",
+        json!({"Pool": "10.0.0.0/99"}),
+        &["not a subnet"],
+    )?;
+    plugin.bad(
+        "IpamDriver.RequestPool",
+        json!({"Options": {"overlay-dp.net": "x"}}),
+        &["overlay-dp.network"],
+    )?;
+    plugin.bad(
+        "IpamDriver.RequestPool",
+        json!({"Pool": "172.31.1.0/24"}),
+        &["overlaps", "route"],
+    )?;
+    plugin.bad(
+        "IpamDriver.RequestAddress",
+        json!({"PoolID": "x"}),
+        &["not an address pool"],
+    )?;
+    plugin.bad(
+        "NetworkDriver.CreateEndpoint",
+        endpoint("n", "e", &["10.0.0.2/24"]),
+        &["does not know"],
+    )?;
+    plugin.bad(
+        "NetworkDriver.Join",
+        json!({"NetworkID": "n", "EndpointID": "e"}),
+        &["does not know"],
+    )?;
+    // What is gone already is fine.
+    let none = || json!({"NetworkID": "n", "EndpointID": "e", "PoolID": "overlay-dp/10.9.0.0/24", "Address": "10.9.0.2"});
+    for method in [
+        "NetworkDriver.DeleteEndpoint",
+        "NetworkDriver.Leave",
+        "NetworkDriver.DeleteNetwork",
+        "NetworkDriver.EndpointOperInfo",
+        "NetworkDriver.DiscoverNew",
+        "NetworkDriver.ProgramExternalConnectivity",
+        "IpamDriver.ReleaseAddress",
+        "IpamDriver.ReleasePool",
+    ] {
+        plugin.good(method, none())?;
+    }
+    for (options, words) in [
+        (json!({"com.docker.network.portmap": 7}), "-p"),
+        (
+            json!({"com.docker.network.portmap": [{"Proto": 132, "Port": 80, "HostPort": 80}]}),
+            "sctp",
+        ),
+        (
+            json!({"com.docker.network.portmap": [{"Proto": 6, "Port": 80, "HostPort": 8080}]}),
+            "no endpoint",
+        ),
+    ] {
+        let mut publish = none();
+        publish["Options"] = options;
+        let method = "NetworkDriver.ProgramExternalConnectivity";
+        plugin.bad(method, publish, &[words])?;
+    }
+    plugin.good("NetworkDriver.RevokeExternalConnectivity", none())?;
+    // Another IPAM driver's pool, and no name at all.
+    let foreign = json!({"Pool": "10.5.0.0/24"});
+    plugin.bad(
+        "NetworkDriver.CreateNetwork",
+        network("n", "blue", &[&foreign]),
+        &["--ipam-driver"],
+    )?;
+    let pool = plugin.good("IpamDriver.RequestPool", json!({}))?;
+    let mut nameless = network("n", "", &[&pool]);
+    nameless["Options"] = json!({});
+    plugin.bad(
+        "NetworkDriver.CreateNetwork",
+        nameless,
+        &["-o overlay-dp.network"],
+    )?;
+    plugin.good("IpamDriver.ReleasePool", pool)?;
+    ensure!(
+        lab.host(1).overlay_json("network ls")? == json!([]),
+        "a network was left"
+    );
+    unusual_networks_are_as_asked(lab.host(1), plugin)?;
+    Ok(())
 }
 
 fn unusual_networks_are_as_asked(host: &Host, plugin: &Plugin) -> Result<()> {
@@ -280,6 +317,10 @@ fn unusual_networks_are_as_asked(host: &Host, plugin: &Plugin) -> Result<()> {
     plugin.create("n2", "BLUE", &same)?;
     let all = host.overlay_json("network ls")?;
     ensure!(all[0]["encrypted"] == true && all[1].is_null(), "{all}");
+    // The network goes with the one that has created it.
+    for id in ["n2", "n1"] {
+        plugin.good("NetworkDriver.DeleteNetwork", json!({"NetworkID": id}))?;
+    }
     Ok(())
 }
 
@@ -430,87 +471,79 @@ fn a_port_whose_deletion_was_missed_is_gone_before_the_next_call() {
     });
 }
 
-#[test]
-fn a_pool_that_was_guessed_wrong_is_right_the_next_time() {
-    test(BIN, one_host(), |lab| {
-        let (agent, plugin) = start(lab)?;
-        for name in ["red", "green"] {
-            lab.host(1).overlay(&format!("network create {name}"))?;
-        }
-        let ask = || plugin.good("IpamDriver.RequestPool", json!({}));
-        let wrong = ask()?;
-        ensure!(wrong["Pool"] == "10.0.1.0/24", "not the newest: {wrong}");
-        ensure!(
-            wrong["Data"]["com.docker.network.gateway"] == "10.0.1.1/24",
-            "{wrong}"
-        );
-        let red = network("n1", "red", &[&wrong]);
-        plugin.bad(
-            "NetworkDriver.CreateNetwork",
-            red,
-            &["10.0.0.0/24", "repeat", "--ipam-opt overlay-dp.network=red"],
-        )?;
-        plugin.good("IpamDriver.ReleasePool", wrong)?;
-        let right = ask()?;
-        ensure!(right["Pool"] == "10.0.0.0/24", "{right}");
-        plugin.create("n1", "red", &right)?;
-        // A name says it at once; and so does a subnet.
-        let named = json!({"Options": {"overlay-dp.network": "green"}});
-        let named = plugin.good("IpamDriver.RequestPool", named)?;
-        let given = plugin.good("IpamDriver.RequestPool", json!({"Pool": "10.0.1.0/24"}))?;
-        ensure!(named == given, "{named} {given}");
-        let overlapping = json!({"Pool": "10.0.0.0/16"});
-        plugin.bad("IpamDriver.RequestPool", overlapping, &["overlaps"])?;
-        // What is to be new.
-        let pool = ask()?;
-        let new = network("n2", "blue", &[&pool]);
-        plugin.bad("NetworkDriver.CreateNetwork", new, &["repeat", "--subnet"])?;
-        plugin.good("IpamDriver.ReleasePool", pool)?;
-        let pool = ask()?;
-        ensure!(pool["Pool"] == "10.0.2.0/24", "{pool}");
-        plugin.create("n2", "blue", &pool)?;
-        Ok(agent)
-    });
+fn a_pool_that_was_guessed_wrong_is_right_the_next_time(lab: &Lab, plugin: &Plugin) -> Result<()> {
+    for name in ["red", "green"] {
+        lab.host(1).overlay(&format!("network create {name}"))?;
+    }
+    let ask = || plugin.good("IpamDriver.RequestPool", json!({}));
+    let wrong = ask()?;
+    ensure!(wrong["Pool"] == "10.0.1.0/24", "not the newest: {wrong}");
+    ensure!(
+        wrong["Data"]["com.docker.network.gateway"] == "10.0.1.1/24",
+        "{wrong}"
+    );
+    let red = network("n1", "red", &[&wrong]);
+    plugin.bad(
+        "NetworkDriver.CreateNetwork",
+        red,
+        &["10.0.0.0/24", "repeat", "--ipam-opt overlay-dp.network=red"],
+    )?;
+    plugin.good("IpamDriver.ReleasePool", wrong)?;
+    let right = ask()?;
+    ensure!(right["Pool"] == "10.0.0.0/24", "{right}");
+    plugin.create("n1", "red", &right)?;
+    // A name says it at once; and so does a subnet.
+    let named = json!({"Options": {"overlay-dp.network": "green"}});
+    let named = plugin.good("IpamDriver.RequestPool", named)?;
+    let given = plugin.good("IpamDriver.RequestPool", json!({"Pool": "10.0.1.0/24"}))?;
+    ensure!(named == given, "{named} {given}");
+    let overlapping = json!({"Pool": "10.0.0.0/16"});
+    plugin.bad("IpamDriver.RequestPool", overlapping, &["overlaps"])?;
+    // What is to be new.
+    let pool = ask()?;
+    let new = network("n2", "blue", &[&pool]);
+    plugin.bad("NetworkDriver.CreateNetwork", new, &["repeat", "--subnet"])?;
+    plugin.good("IpamDriver.ReleasePool", pool)?;
+    let pool = ask()?;
+    ensure!(pool["Pool"] == "10.0.2.0/24", "{pool}");
+    plugin.create("n2", "blue", &pool)?;
+    Ok(())
 }
 
-#[test]
-fn both_families_have_one_number() {
-    test(BIN, one_host(), |lab| {
-        let (agent, plugin) = start(lab)?;
-        let pool = |subnet: &str, v6: bool| {
-            plugin.good("IpamDriver.RequestPool", json!({"Pool": subnet, "V6": v6}))
-        };
-        let (four, six) = (pool("10.7.0.0/24", false)?, pool("fd07::/64", true)?);
-        let create = network("n1", "dual", &[&four, &six]);
-        plugin.good("NetworkDriver.CreateNetwork", create)?;
-        let (four, six) = ("overlay-dp/10.7.0.0/24", "overlay-dp/fd07::/64");
-        let first = [plugin.address(four, "")?, plugin.address(six, "")?];
-        let second = [plugin.address(four, "10.7.0.32")?, plugin.address(six, "")?];
-        ensure!(second == ["10.7.0.32/24", "fd07::20/64"], "{second:?}");
-        let mixed = endpoint("n1", "e", &[&first[0], &second[1]]);
-        plugin.bad("NetworkDriver.CreateEndpoint", mixed, &["same offset"])?;
-        for (id, given) in [("e1", &first), ("e2", &second)] {
-            let ask = endpoint("n1", id, &[&given[0], &given[1]]);
-            plugin.good("NetworkDriver.CreateEndpoint", ask)?;
-        }
-        let join = json!({"NetworkID": "n1", "EndpointID": "e1", "SandboxKey": "/x"});
-        let joined = plugin.good("NetworkDriver.Join", join)?;
-        ensure!(joined["GatewayIPv6"] == "fd07::1", "{joined}");
-        for (id, given) in [("e1", &first), ("e2", &second)] {
-            plugin.good(
-                "NetworkDriver.DeleteEndpoint",
-                json!({"NetworkID": "n1", "EndpointID": id}),
-            )?;
-            plugin.release(four, &given[0])?;
-            plugin.release(six, &given[1])?;
-        }
-        plugin.good("NetworkDriver.DeleteNetwork", json!({"NetworkID": "n1"}))?;
-        ensure!(
-            lab.host(1).overlay_json("network ls")? == json!([]),
-            "the network stays"
-        );
-        Ok(agent)
-    });
+fn both_families_have_one_number(lab: &Lab, plugin: &Plugin) -> Result<()> {
+    let pool = |subnet: &str, v6: bool| {
+        plugin.good("IpamDriver.RequestPool", json!({"Pool": subnet, "V6": v6}))
+    };
+    let (four, six) = (pool("10.7.0.0/24", false)?, pool("fd07::/64", true)?);
+    let create = network("n1", "dual", &[&four, &six]);
+    plugin.good("NetworkDriver.CreateNetwork", create)?;
+    let (four, six) = ("overlay-dp/10.7.0.0/24", "overlay-dp/fd07::/64");
+    let first = [plugin.address(four, "")?, plugin.address(six, "")?];
+    let second = [plugin.address(four, "10.7.0.32")?, plugin.address(six, "")?];
+    ensure!(second == ["10.7.0.32/24", "fd07::20/64"], "{second:?}");
+    let mixed = endpoint("n1", "e", &[&first[0], &second[1]]);
+    plugin.bad("NetworkDriver.CreateEndpoint", mixed, &["same offset"])?;
+    for (id, given) in [("e1", &first), ("e2", &second)] {
+        let ask = endpoint("n1", id, &[&given[0], &given[1]]);
+        plugin.good("NetworkDriver.CreateEndpoint", ask)?;
+    }
+    let join = json!({"NetworkID": "n1", "EndpointID": "e1", "SandboxKey": "/x"});
+    let joined = plugin.good("NetworkDriver.Join", join)?;
+    ensure!(joined["GatewayIPv6"] == "fd07::1", "{joined}");
+    for (id, given) in [("e1", &first), ("e2", &second)] {
+        plugin.good(
+            "NetworkDriver.DeleteEndpoint",
+            json!({"NetworkID": "n1", "EndpointID": id}),
+        )?;
+        plugin.release(four, &given[0])?;
+        plugin.release(six, &given[1])?;
+    }
+    plugin.good("NetworkDriver.DeleteNetwork", json!({"NetworkID": "n1"}))?;
+    ensure!(
+        lab.host(1).overlay_json("network ls")? == json!([]),
+        "the network stays"
+    );
+    Ok(())
 }
 
 #[test]

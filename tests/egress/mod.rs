@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_lab::{
-    Container, Host, Lab, LabSpec, Load, Outside, Overlay, Ping, Teller, Told, ask_udp,
+    Container, Host, Lab, LabSpec, Load, Outside, Overlay, Ping, Teller, Told, ask_udp, cases,
     checksum_errors, iperf3, ping, test, traceroute, wait_until,
 };
 
@@ -86,7 +86,7 @@ fn masqueraded(host: &Host, c: &Container, outside: &Outside) -> Result<()> {
 /// Checksums and segment sizes, both ways.
 fn carries(c: &Container, outside: &Outside) -> Result<()> {
     let tcp = iperf3(&c.ns, &outside.ns, outside.ip, Load::Tcp, 1)?;
-    ensure!(tcp.gbit > 0.05, "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     for (mbit, payload) in [(50, 1400), (5, 64), (20, 8000)] {
         let udp = iperf3(
             &c.ns,
@@ -163,55 +163,59 @@ fn nothing_comes_in(lab: &Lab, overlay: &Overlay, outside: &Outside) -> Result<(
 }
 
 #[test]
-fn internal_networks_have_no_way_out() {
+fn a_networks_options_decide_what_leads_out() {
     test(BIN, LabSpec::default(), |lab| {
         let outside = Outside::connect(lab)?;
-        let host = lab.host(1);
-        let agent = lab.start_agent(1, "")?;
-        host.overlay("network create inside --internal --ipv6")?;
-        let c = Container::attach(host, lab.c(1), "a", "--network inside")?;
-        let d = Container::attach(host, lab.c(2), "b", "--network inside")?;
-        ensure!(c.reaches(&d));
-        ensure!(c.ns.run("ip route show default")?.is_empty());
-        ensure!(c.ns.run("ip -6 route show default")?.is_empty());
-        c.ns.run("ip route add default via 10.0.0.1")?;
-        let stats = ping(&c.ns, outside.ip, 3, 56, false)?;
-        ensure!(stats.lost() == 3, "{}", stats.output);
-        ensure!(!host.ns.run("ip route")?.contains("10.0.0.0"));
-        ensure!(!host.ns.run("ip link")?.contains("ovr-"));
-        ensure!(host.ns.run("nft list tables")?.is_empty());
-        let line = format!(
-            "container add c --network inside --netns {} --publish 80:80",
-            lab.c(2).name()
+        outside.with_ipv6(lab)?;
+        let agent = lab.start_agent(1, "--advertise-addr 172.31.1.5")?;
+        cases!(
+            lab,
+            (lab.without_containers()?, &outside),
+            [internal_networks_have_no_way_out, ipv6_leads_out_too]
         );
-        host.overlay_fails(&line, &["internal"])?;
-        let shown = host.overlay_json("network inspect inside")?;
-        ensure!(shown[0]["internal"] == true, "{shown}");
         Ok(agent)
     });
 }
 
-#[test]
-fn ipv6_leads_out_too() {
-    test(BIN, LabSpec::default(), |lab| {
-        let outside = Outside::connect(lab)?;
-        outside.with_ipv6(lab)?;
-        Teller::serve(&outside.ns, 7000, "outside")?;
-        let host = lab.host(1);
-        let agent = lab.start_agent(1, "--advertise-addr 172.31.1.5")?;
-        host.overlay("network create dual --ipv6")?;
-        let c = Container::attach(host, lab.c(1), "a", "--network dual")?;
-        let stats = ping(&c.ns, outside.ip6, 20, 56, false)?;
-        ensure!(stats.lost() == 0, "{}", stats.output);
-        for (ip, seen) in [(outside.ip6, "2001:db8:0:1::5"), (outside.ip, "172.31.1.5")] {
-            let to = SocketAddr::from((ip, 7000));
-            let mut told = Told::connect(&c.ns, to)?;
-            ensure!(told.client == seen.parse::<IpAddr>()?, "{told:?}");
-            told.echo(4 << 20)?;
-            ask_udp(&c.ns, to)?;
-        }
-        Ok(agent)
-    });
+fn internal_networks_have_no_way_out(lab: &Lab, outside: &Outside) -> Result<()> {
+    let host = lab.host(1);
+    host.overlay("network create inside --internal --ipv6")?;
+    let c = Container::attach(host, lab.c(1), "a", "--network inside")?;
+    let d = Container::attach(host, lab.c(2), "b", "--network inside")?;
+    ensure!(c.reaches(&d));
+    ensure!(c.ns.run("ip route show default")?.is_empty());
+    ensure!(c.ns.run("ip -6 route show default")?.is_empty());
+    c.ns.run("ip route add default via 10.0.0.1")?;
+    let stats = ping(&c.ns, outside.ip, 3, 56, false)?;
+    ensure!(stats.lost() == 3, "{}", stats.output);
+    ensure!(!host.ns.run("ip route")?.contains("10.0.0.0"));
+    ensure!(!host.ns.run("ip link")?.contains("ovr-"));
+    ensure!(host.ns.run("nft list tables")?.is_empty());
+    let line = format!(
+        "container add c --network inside --netns {} --publish 80:80",
+        lab.c(2).name()
+    );
+    host.overlay_fails(&line, &["internal"])?;
+    let shown = host.overlay_json("network inspect inside")?;
+    ensure!(shown[0]["internal"] == true, "{shown}");
+    Ok(())
+}
+
+fn ipv6_leads_out_too(lab: &Lab, outside: &Outside) -> Result<()> {
+    Teller::serve(&outside.ns, 7000, "outside")?;
+    let host = lab.host(1);
+    host.overlay("network create dual --ipv6")?;
+    let c = Container::attach(host, lab.c(1), "a", "--network dual")?;
+    let stats = ping(&c.ns, outside.ip6, 20, 56, false)?;
+    ensure!(stats.lost() == 0, "{}", stats.output);
+    for (ip, seen) in [(outside.ip6, "2001:db8:0:1::5"), (outside.ip, "172.31.1.5")] {
+        let to = SocketAddr::from((ip, 7000));
+        let mut told = Told::connect(&c.ns, to)?;
+        ensure!(told.client == seen.parse::<IpAddr>()?, "{told:?}");
+        told.echo(4 << 20)?;
+        ask_udp(&c.ns, to)?;
+    }
+    Ok(())
 }
 
 /// Whoever drops what the host forwards.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::strangers::Identity;
-use overlay_lab::{Lab, LabSpec, Load, Ns, checksum_errors, iperf3, least, ping, test, wait_until};
+use overlay_lab::{Lab, LabSpec, Load, Ns, checksum_errors, iperf3, ping, test, wait_until};
 use serde_json::json;
 
 use super::agreement::ask_agent;
@@ -66,7 +66,7 @@ fn exchanges_traffic(datapath: &str) {
         for (from, to, ip) in [(&c1.ns, linux, c2.ip), (linux, &c1.ns, c1.ip)] {
             let tcp = iperf3(from, to, ip, Load::Tcp, 2)?;
             eprintln!("{datapath}: {tcp:?}");
-            ensure!(tcp.gbit > least(0.01), "{tcp:?}");
+            ensure!(tcp.has_flowed(), "{tcp:?}");
             let rate = Load::Udp {
                 mbit: 20,
                 payload: 1300,

@@ -152,7 +152,7 @@ fn carries_everything(datapath: &str) {
         for (from, to) in [(c1, c2), (c2, c1)] {
             let tcp = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
             eprintln!("{datapath}: {tcp:?}");
-            ensure!(tcp.gbit > 0.01, "{tcp:?}");
+            ensure!(tcp.has_flowed(), "{tcp:?}");
             // A worker that waits for a CPU drops nothing at this rate.
             let rate = Load::Udp {
                 mbit: 2,

@@ -6,29 +6,26 @@ use std::net::{IpAddr, TcpStream};
 use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Container, Lab, NameServer, Ns};
 
-use super::{GATEWAY, Names, SECOND, attach, dig, inside, run, wait_known};
+use super::{GATEWAY, Names, SECOND, attach, dig, inside, wait_known};
 
-#[test]
-fn containers_resolve_what_the_host_resolves() {
-    run(|lab, names| {
-        let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
-        wait_known(&c1.ns, &c2)?;
-        // The host's firewall has no say.
-        let host = &lab.host(1).ns;
-        host.run("iptables -A INPUT ! -i lo -p tcp -j DROP")?;
-        large_answers_come_over_tcp(&c1.ns, GATEWAY)?;
-        let answer = dig(&c1.ns, &format!("+tcp +short {}", c2.name))?;
-        ensure!(answer.trim() == c2.ip.to_string(), "{answer}");
-        a_second_network_adds_its_names(lab, names, &c1)?;
-        a_network_may_be_called_like_a_domain(lab, names)?;
-        short_names_are_searched_for(names, &c1)?;
+pub fn containers_resolve_what_the_host_resolves(lab: &Lab, names: &Names) -> Result<()> {
+    let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
+    wait_known(&c1.ns, &c2)?;
+    // The host's firewall has no say.
+    let host = &lab.host(1).ns;
+    host.run("iptables -A INPUT ! -i lo -p tcp -j DROP")?;
+    large_answers_come_over_tcp(&c1.ns, GATEWAY)?;
+    let answer = dig(&c1.ns, &format!("+tcp +short {}", c2.name))?;
+    ensure!(answer.trim() == c2.ip.to_string(), "{answer}");
+    a_second_network_adds_its_names(lab, names, &c1)?;
+    a_network_may_be_called_like_a_domain(lab, names)?;
+    short_names_are_searched_for(names, &c1)?;
 
-        names.resolvers[0].leave_unanswered(&c1.ns, GATEWAY, 1024)?;
-        let answer = dig(&c1.ns, &format!("+short {} example.test", c2.name))?;
-        let wanted = format!("{}\n{}", c2.ip, NameServer::ADDRESS);
-        ensure!(answer.trim() == wanted, "beside 1024 others: {answer}");
-        Ok(())
-    });
+    names.resolvers[0].leave_unanswered(&c1.ns, GATEWAY, 1024)?;
+    let answer = dig(&c1.ns, &format!("+short {} example.test", c2.name))?;
+    let wanted = format!("{}\n{}", c2.ip, NameServer::ADDRESS);
+    ensure!(answer.trim() == wanted, "beside 1024 others: {answer}");
+    Ok(())
 }
 
 fn large_answers_come_over_tcp(ns: &Ns, gateway: &str) -> Result<()> {

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use overlay_lab::{
-    AgentProc, Background, Container, Host, Lab, LabSpec, NameServer, Ns, test, wait_until,
+    AgentProc, Background, Container, Host, Lab, LabSpec, NameServer, Ns, cases, test, wait_until,
 };
 
 use crate::BIN;
@@ -31,156 +31,165 @@ const CURRENT: Duration = Duration::from_millis(200);
 const GATEWAY: &str = "10.0.0.1";
 
 #[test]
-fn names_as_docker_shows_them() {
+fn names_are_resolved() {
     run(|lab, names| {
-        let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
-        for (container, slot) in [(&c1, "test.1."), (&c2, "test.2.")] {
-            let id = container.name.strip_prefix(slot);
-            let id = id.with_context(|| format!("{} is not {slot}<id>", container.name))?;
-            ensure!(id.len() == 12, "{}", container.name);
-        }
-        for (from, to) in [(&c1, &c2), (&c2, &c1)] {
-            wait_known(&from.ns, to)?;
-            let full = format!("{}.uber-net", to.name);
-            for name in [&to.name, &full, &full.to_uppercase()] {
-                let text = inside(&from.ns, &format!("getent hosts {name}"))?;
-                ensure!(text.starts_with(&to.ip.to_string()), "{name}: {text}");
-            }
-            // Both programs show the name that they have found for the address.
-            for command in ["ping -c 1 -W 1", "traceroute -m 1"] {
-                let text = inside(&from.ns, &format!("{command} {}", to.name))?;
-                ensure!(shows_peer(&text, &full, &to.ip.to_string()), "{text}");
-            }
-        }
-        let text = inside(&c1.ns, "ping -c 1 gateway.uber-net")?;
-        ensure!(shows_peer(&text, "gateway.uber-net", "10.0.0.1"), "{text}");
-        for host in lab.hosts() {
-            let router = host.router_ip(4096)?.to_string().parse()?;
-            becomes(&c1.ns, &format!("{}.gw", host.ns.label()), Some(router))?;
-        }
-
-        // Shown where people look, and gone with the container.
-        let listed = lab.host(2).overlay_json("container ls")?;
-        let row = listed.as_array().context("no list")?.iter();
-        let mut row = row.filter(|row| row["name"] == c1.name.as_str());
-        let row = row.next().context("c1 is not listed")?;
-        ensure!(
-            row["service"] == "test" && row["aliases"][0] == "db",
-            "{row}"
+        cases!(
+            lab,
+            (lab.without_containers()?, names),
+            [
+                names_as_docker_shows_them,
+                answers_are_those_of_a_name_server,
+                a_change_is_in_the_answers_within_200_ms,
+                // This one changes the host's firewall and resolvers.
+                like_the_host::containers_resolve_what_the_host_resolves,
+            ]
         );
-        let file = resolv_conf(&c1.ns);
-        let text = std::fs::read_to_string(&file)?;
-        let settings = "\nnameserver 10.0.0.1\nsearch uber-net\noptions ndots:0\n";
-        ensure!(text.starts_with('#') && text.ends_with(settings), "{text}");
-        lab.host(1).overlay(&format!("container rm {}", c1.name))?;
-        ensure!(!file.exists());
-        // The slot is free again.
-        let again = names.container(lab, 1, "")?;
-        ensure!(again.name.starts_with("test.1.") && again.name != c1.name);
         Ok(())
     });
 }
 
-#[test]
-fn answers_are_those_of_a_name_server() {
-    run(|lab, names| {
-        let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
-        let c3 = attach(lab.host(1), lab.c(3), "other", "--alias tool")?;
-        wait_known(&c3.ns, &c2)?;
-        wait_known(&c2.ns, &c3)?;
-        let both: BTreeSet<String> = [&c1, &c2].map(|c| c.ip.to_string()).into();
-        let mut first = BTreeSet::new();
-        for name in ["test", "tasks.test", "test.uber-net", "tasks.test.uber-net"] {
-            for _ in 0..8 {
-                let answers = dig(&c3.ns, &format!("+short {name}"))?;
-                let answers: Vec<String> = answers.lines().map(str::to_owned).collect();
-                first.extend(answers.first().cloned());
-                ensure!(
-                    answers.iter().cloned().collect::<BTreeSet<_>>() == both,
-                    "{answers:?}"
-                );
-            }
+fn names_as_docker_shows_them(lab: &Lab, names: &Names) -> Result<()> {
+    let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
+    for (container, slot) in [(&c1, "test.1."), (&c2, "test.2.")] {
+        let id = container.name.strip_prefix(slot);
+        let id = id.with_context(|| format!("{} is not {slot}<id>", container.name))?;
+        ensure!(id.len() == 12, "{}", container.name);
+    }
+    for (from, to) in [(&c1, &c2), (&c2, &c1)] {
+        wait_known(&from.ns, to)?;
+        let full = format!("{}.uber-net", to.name);
+        for name in [&to.name, &full, &full.to_uppercase()] {
+            let text = inside(&from.ns, &format!("getent hosts {name}"))?;
+            ensure!(text.starts_with(&to.ip.to_string()), "{name}: {text}");
         }
-        ensure!(first == both, "always {first:?} first");
-        for name in ["tool", "other", "TOOL.uber-net"] {
-            let answer = dig(&c2.ns, &format!("+short {name}"))?;
-            ensure!(answer.trim() == c3.ip.to_string(), "{name}: {answer}");
+        // Both programs show the name that they have found for the address.
+        for command in ["ping -c 1 -W 1", "traceroute -m 1"] {
+            let text = inside(&from.ns, &format!("{command} {}", to.name))?;
+            ensure!(shows_peer(&text, &full, &to.ip.to_string()), "{text}");
         }
-        let ptr = dig(&c3.ns, &format!("+short -x {}", c2.ip))?;
-        ensure!(ptr.trim() == format!("{}.uber-net.", c2.name), "{ptr}");
-        let srv = dig(&c3.ns, "+short _test._tcp.uber-net SRV")?;
-        ensure!(
-            srv.contains(&format!("0 1 0 {}.uber-net.", c1.name)),
-            "{srv}"
-        );
+    }
+    let text = inside(&c1.ns, "ping -c 1 gateway.uber-net")?;
+    ensure!(shows_peer(&text, "gateway.uber-net", "10.0.0.1"), "{text}");
+    for host in lab.hosts() {
+        let router = host.router_ip(4096)?.to_string().parse()?;
+        becomes(&c1.ns, &format!("{}.gw", host.ns.label()), Some(router))?;
+    }
 
-        for (question, status) in [
-            ("nobody.uber-net", "NXDOMAIN"),
-            ("test AAAA", "NOERROR"),
-            ("-x 10.0.0.99", "NXDOMAIN"),
-            ("+noedns nobody.uber-net", "NXDOMAIN"),
-        ] {
-            let text = dig(&c3.ns, question)?;
-            let wanted = format!("status: {status}");
+    // Shown where people look, and gone with the container.
+    let listed = lab.host(2).overlay_json("container ls")?;
+    let row = listed.as_array().context("no list")?.iter();
+    let mut row = row.filter(|row| row["name"] == c1.name.as_str());
+    let row = row.next().context("c1 is not listed")?;
+    ensure!(
+        row["service"] == "test" && row["aliases"][0] == "db",
+        "{row}"
+    );
+    let file = resolv_conf(&c1.ns);
+    let text = std::fs::read_to_string(&file)?;
+    let settings = "\nnameserver 10.0.0.1\nsearch uber-net\noptions ndots:0\n";
+    ensure!(text.starts_with('#') && text.ends_with(settings), "{text}");
+    lab.host(1).overlay(&format!("container rm {}", c1.name))?;
+    ensure!(!file.exists());
+    // The slot is free again.
+    let again = names.container(lab, 1, "")?;
+    ensure!(again.name.starts_with("test.1.") && again.name != c1.name);
+    Ok(())
+}
+
+fn answers_are_those_of_a_name_server(lab: &Lab, names: &Names) -> Result<()> {
+    let (c1, c2) = (names.container(lab, 1, "")?, names.container(lab, 2, "")?);
+    let c3 = attach(lab.host(1), lab.c(3), "other", "--alias tool")?;
+    wait_known(&c3.ns, &c2)?;
+    wait_known(&c2.ns, &c3)?;
+    let both: BTreeSet<String> = [&c1, &c2].map(|c| c.ip.to_string()).into();
+    let mut first = BTreeSet::new();
+    for name in ["test", "tasks.test", "test.uber-net", "tasks.test.uber-net"] {
+        for _ in 0..8 {
+            let answers = dig(&c3.ns, &format!("+short {name}"))?;
+            let answers: Vec<String> = answers.lines().map(str::to_owned).collect();
+            first.extend(answers.first().cloned());
             ensure!(
-                text.contains(&wanted) && text.contains(" aa "),
-                "{question}: {text}"
+                answers.iter().cloned().collect::<BTreeSet<_>>() == both,
+                "{answers:?}"
             );
-            ensure!(text.contains("SOA") && text.contains("ANSWER: 0"), "{text}");
         }
-        // Everything else is the resolvers' matter.
-        for ns in [&c1.ns, &c2.ns] {
-            let answer = dig(ns, "+short example.test")?;
-            ensure!(answer.trim() == NameServer::ADDRESS.to_string(), "{answer}");
-            let text = dig(ns, "nobody.test")?;
-            ensure!(text.contains("status: NXDOMAIN"), "{text}");
-        }
-        // Where nothing leads out, names don't, either.
-        lab.host(1).overlay("network create inside --internal")?;
-        let enclosed = lab.add_container("enclosed")?;
-        Container::attach(lab.host(1), &enclosed, "enclosed", "--network inside")?;
-        wait_until("the resolvers are not asked", 10 * SECOND, || {
-            let said = enclosed.run("dig @10.0.1.1 +time=2 +tries=1 example.test");
-            said.is_ok_and(|said| said.contains("status: NXDOMAIN"))
-        })?;
-        enclosed.run("dig @10.0.1.1 +time=2 +tries=1 stolen.test")?;
-        let asked = names.asked();
-        ensure!(asked.contains("nobody.test"), "{asked:?}");
-        ensure!(!asked.contains("stolen.test"), "{asked:?}");
-        let leaked = asked.iter().find(|name| {
-            name.contains("uber-net") || name.contains("in-addr.arpa") || name.starts_with("test")
-        });
-        ensure!(leaked.is_none(), "the resolver was asked for {leaked:?}");
-        let status = lab.host(1).overlay_json("status")?;
-        for counter in ["answered", "forwarded"] {
-            let count = status["names"][counter].as_u64();
-            ensure!(count.is_some_and(|count| count > 0), "{counter}: {status}");
-        }
-        // Other UDP ports are closed, as before.
-        let closed = inside(&c1.ns, &format!("traceroute -n -p 33000 {GATEWAY}"))?;
-        ensure!(closed.contains(&format!(" 1  {GATEWAY}")), "{closed}");
-        Ok(())
+    }
+    ensure!(first == both, "always {first:?} first");
+    for name in ["tool", "other", "TOOL.uber-net"] {
+        let answer = dig(&c2.ns, &format!("+short {name}"))?;
+        ensure!(answer.trim() == c3.ip.to_string(), "{name}: {answer}");
+    }
+    let ptr = dig(&c3.ns, &format!("+short -x {}", c2.ip))?;
+    ensure!(ptr.trim() == format!("{}.uber-net.", c2.name), "{ptr}");
+    let srv = dig(&c3.ns, "+short _test._tcp.uber-net SRV")?;
+    ensure!(
+        srv.contains(&format!("0 1 0 {}.uber-net.", c1.name)),
+        "{srv}"
+    );
+
+    for (question, status) in [
+        ("nobody.uber-net", "NXDOMAIN"),
+        ("test AAAA", "NOERROR"),
+        ("-x 10.0.0.99", "NXDOMAIN"),
+        ("+noedns nobody.uber-net", "NXDOMAIN"),
+    ] {
+        let text = dig(&c3.ns, question)?;
+        let wanted = format!("status: {status}");
+        ensure!(
+            text.contains(&wanted) && text.contains(" aa "),
+            "{question}: {text}"
+        );
+        ensure!(text.contains("SOA") && text.contains("ANSWER: 0"), "{text}");
+    }
+    // Everything else is the resolvers' matter.
+    for ns in [&c1.ns, &c2.ns] {
+        let answer = dig(ns, "+short example.test")?;
+        ensure!(answer.trim() == NameServer::ADDRESS.to_string(), "{answer}");
+        let text = dig(ns, "nobody.test")?;
+        ensure!(text.contains("status: NXDOMAIN"), "{text}");
+    }
+    // Where nothing leads out, names don't, either.
+    lab.host(1).overlay("network create inside --internal")?;
+    let enclosed = lab.add_container("enclosed")?;
+    Container::attach(lab.host(1), &enclosed, "enclosed", "--network inside")?;
+    wait_until("the resolvers are not asked", 10 * SECOND, || {
+        let said = enclosed.run("dig @10.0.1.1 +time=2 +tries=1 example.test");
+        said.is_ok_and(|said| said.contains("status: NXDOMAIN"))
+    })?;
+    enclosed.run("dig @10.0.1.1 +time=2 +tries=1 stolen.test")?;
+    let asked = names.asked();
+    ensure!(asked.contains("nobody.test"), "{asked:?}");
+    ensure!(!asked.contains("stolen.test"), "{asked:?}");
+    let leaked = asked.iter().find(|name| {
+        name.contains("uber-net") || name.contains("in-addr.arpa") || name.starts_with("test")
     });
+    ensure!(leaked.is_none(), "the resolver was asked for {leaked:?}");
+    let status = lab.host(1).overlay_json("status")?;
+    for counter in ["answered", "forwarded"] {
+        let count = status["names"][counter].as_u64();
+        ensure!(count.is_some_and(|count| count > 0), "{counter}: {status}");
+    }
+    // Other UDP ports are closed, as before.
+    let closed = inside(&c1.ns, &format!("traceroute -n -p 33000 {GATEWAY}"))?;
+    ensure!(closed.contains(&format!(" 1  {GATEWAY}")), "{closed}");
+    Ok(())
 }
 
-#[test]
-fn a_change_is_in_the_answers_within_200_ms() {
-    run(|lab, names| {
-        let c2 = names.container(lab, 2, "")?;
-        let mut times = Vec::new();
-        for round in 0..10 {
-            let ip: Ipv4Addr = [10, 0, 0, 100 + round].into();
-            attach(lab.host(1), lab.c(1), "flip", &format!("--ip {ip}"))?;
-            times.push(becomes(&c2.ns, "flip.uber-net", Some(ip))?);
-            lab.host(1).overlay("container rm flip")?;
-            times.push(becomes(&c2.ns, "flip.uber-net", None)?);
-        }
-        eprintln!("changes were in the answers after {times:?}");
-        // A busy machine delays some. A cache or a timer would delay most.
-        times.sort();
-        ensure!(times[times.len() / 2] <= CURRENT, "{times:?}");
-        Ok(())
-    });
+fn a_change_is_in_the_answers_within_200_ms(lab: &Lab, names: &Names) -> Result<()> {
+    let c2 = names.container(lab, 2, "")?;
+    let mut times = Vec::new();
+    for round in 0..10 {
+        let ip: Ipv4Addr = [10, 0, 0, 100 + round].into();
+        attach(lab.host(1), lab.c(1), "flip", &format!("--ip {ip}"))?;
+        times.push(becomes(&c2.ns, "flip.uber-net", Some(ip))?);
+        lab.host(1).overlay("container rm flip")?;
+        times.push(becomes(&c2.ns, "flip.uber-net", None)?);
+    }
+    eprintln!("changes were in the answers after {times:?}");
+    // A busy machine delays some. A cache or a timer would delay most.
+    times.sort();
+    ensure!(times[times.len() / 2] <= CURRENT, "{times:?}");
+    Ok(())
 }
 
 /// A pain of Docker's overlay: after an agent or a container has come back, its name has the

@@ -22,31 +22,27 @@ const IPC_LOCK: u64 = 1 << 14;
 const DAEMON: u32 = 1;
 const NOBODY: u32 = 65534;
 
-#[test]
-fn every_thread_of_the_agent_has_given_up_what_it_does_not_need() {
-    test(BIN, LabSpec::default(), |lab| {
-        let overlay = Overlay::start(lab, "--group daemon")?;
-        let tasks = PathBuf::from(format!("/proc/{}/task", overlay.agents[0].pid()));
-        let mut threads = 0;
-        for task in fs::read_dir(tasks)? {
-            let status = fs::read_to_string(task?.path().join("status"))?;
-            let field = |name: &str| -> Result<&str> {
-                let mut lines = status.lines();
-                let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(":\t"));
-                value.with_context(|| format!("no {name}: {status}"))
-            };
-            for set in ["CapEff", "CapPrm", "CapBnd"] {
-                let has = u64::from_str_radix(field(set)?, 16)? & !IPC_LOCK;
-                ensure!(has == NEEDED, "{set}: {has:x}");
-            }
-            ensure!(u64::from_str_radix(field("CapInh")?, 16)? == 0);
-            ensure!(field("NoNewPrivs")? == "1", "it may get new privileges");
-            ensure!(field("Seccomp")? == "2", "it may call what it likes");
-            threads += 1;
+fn every_thread_of_the_agent_has_given_up_what_it_does_not_need(overlay: &Overlay) -> Result<()> {
+    let tasks = PathBuf::from(format!("/proc/{}/task", overlay.agents[0].pid()));
+    let mut threads = 0;
+    for task in fs::read_dir(tasks)? {
+        let status = fs::read_to_string(task?.path().join("status"))?;
+        let field = |name: &str| -> Result<&str> {
+            let mut lines = status.lines();
+            let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(":\t"));
+            value.with_context(|| format!("no {name}: {status}"))
+        };
+        for set in ["CapEff", "CapPrm", "CapBnd"] {
+            let has = u64::from_str_radix(field(set)?, 16)? & !IPC_LOCK;
+            ensure!(has == NEEDED, "{set}: {has:x}");
         }
-        ensure!(threads > 2, "{threads} threads");
-        Ok(overlay)
-    });
+        ensure!(u64::from_str_radix(field("CapInh")?, 16)? == 0);
+        ensure!(field("NoNewPrivs")? == "1", "it may get new privileges");
+        ensure!(field("Seccomp")? == "2", "it may call what it likes");
+        threads += 1;
+    }
+    ensure!(threads > 2, "{threads} threads");
+    Ok(())
 }
 
 #[test]
@@ -77,7 +73,9 @@ fn members_of_the_group_may_use_the_commands_and_others_not() {
         let refused = Background::start(bare)?.finish(SOON)?;
         refused.fails_with(&["daemon", "groupadd"])?;
 
-        let overlay = Overlay::start_each(lab, &["--group daemon", ""])?;
+        let overlay = Overlay::start_each(lab, &["--group daemon --small-maps", ""])?;
+        every_thread_of_the_agent_has_given_up_what_it_does_not_need(&overlay)?;
+        super::maps_are_small_if_asked_for(lab)?;
         let [first, second] = [socket(lab.host(1))?, socket(lab.host(2))?];
         opens(&first, NOBODY, DAEMON).context("a member")?;
         for (path, group) in [(&first, NOBODY), (&second, DAEMON)] {

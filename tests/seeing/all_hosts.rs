@@ -16,61 +16,56 @@ use crate::BIN;
 
 const SOON: Duration = Duration::from_secs(30);
 
-#[test]
-fn a_manager_sees_the_faults_of_a_worker() {
-    test(BIN, LabSpec::default(), |lab| {
-        let (overlay, manager) = (Overlay::start(lab, "")?, lab.host(1));
-        ensure!(
-            manager.overlay("verify --all-hosts")?.trim()
-                == "host1: no differences\nhost2: no differences"
-        );
-        ensure!(manager.overlay("verify")?.contains("Only this host"));
-        only_managers_may_ask(lab.host(2))?;
+pub fn a_manager_sees_the_faults_of_a_worker(lab: &Lab, overlay: &Overlay) -> Result<()> {
+    let manager = lab.host(1);
+    ensure!(
+        manager.overlay("verify --all-hosts")?.trim()
+            == "host1: no differences\nhost2: no differences"
+    );
+    ensure!(manager.overlay("verify")?.contains("Only this host"));
+    only_managers_may_ask(lab.host(2))?;
 
-        std::fs::remove_file(
-            lab.host(2)
-                .pin(&format!("port-{}-*", lab.host(2).port_ifindex("test.2")?))?,
-        )?;
-        let own = manager.differences()?;
-        ensure!(
-            matches!(&own[..], [only] if only.contains("from test.2 on host2 are lost")),
-            "{own:?}"
-        );
-        let found = manager.overlay_any("verify --all-hosts")?;
-        found.fails_with(&["difference"])?;
-        ensure!(
-            found
-                .stdout
-                .lines()
-                .any(|line| line.starts_with("host2: ") && line.contains("program")),
-            "{found:?}"
-        );
-        manager.overlay("verify --all-hosts --repair")?;
-        lab.host(2).overlay("verify")?;
+    std::fs::remove_file(
+        lab.host(2)
+            .pin(&format!("port-{}-*", lab.host(2).port_ifindex("test.2")?))?,
+    )?;
+    let own = manager.differences()?;
+    ensure!(
+        matches!(&own[..], [only] if only.contains("from test.2 on host2 are lost")),
+        "{own:?}"
+    );
+    let found = manager.overlay_any("verify --all-hosts")?;
+    found.fails_with(&["difference"])?;
+    ensure!(
+        found
+            .stdout
+            .lines()
+            .any(|line| line.starts_with("host2: ") && line.contains("program")),
+        "{found:?}"
+    );
+    manager.overlay("verify --all-hosts --repair")?;
+    lab.host(2).overlay("verify")?;
 
-        manager
-            .overlay("policy add shut --network uber-net --to container:test.2 --action deny")?;
-        let flow = manager
-            .first_monitored("--all-hosts --reason policy --container test.1", || {
-                drop(ping(&overlay.c(1).ns, overlay.c(2).ip, 1, 56, false))
-            })?;
-        ensure!(
-            flow["host"] == "host2" && flow["to"]["name"] == "test.2",
-            "{flow}"
-        );
-        a_quiet_stream_ends_with_its_reader(manager)?;
-        the_report_needs_no_program(lab)?;
+    manager.overlay("policy add shut --network uber-net --to container:test.2 --action deny")?;
+    let flow = manager.first_monitored("--all-hosts --reason policy --container test.1", || {
+        drop(ping(&overlay.c(1).ns, overlay.c(2).ip, 1, 56, false))
+    })?;
+    ensure!(
+        flow["host"] == "host2" && flow["to"]["name"] == "test.2",
+        "{flow}"
+    );
+    a_quiet_stream_ends_with_its_reader(manager)?;
+    the_report_needs_no_program(lab)?;
 
-        let pid = &lab.host(2).overlay_json("status")?["pid"];
-        manager.ns.run(&format!("kill -STOP {pid}"))?;
-        let named = host2_is_never_clean(manager);
-        manager.ns.run(&format!("kill -CONT {pid}"))?;
-        named?;
-        wait_until("both are clean again", SOON, || {
-            manager.overlay("verify --all-hosts").is_ok()
-        })?;
-        Ok(overlay)
-    });
+    let pid = &lab.host(2).overlay_json("status")?["pid"];
+    manager.ns.run(&format!("kill -STOP {pid}"))?;
+    let named = host2_is_never_clean(manager);
+    manager.ns.run(&format!("kill -CONT {pid}"))?;
+    named?;
+    wait_until("both are clean again", SOON, || {
+        manager.overlay("verify --all-hosts").is_ok()
+    })?;
+    Ok(())
 }
 
 #[test]

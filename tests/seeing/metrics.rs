@@ -34,47 +34,45 @@ fn metrics_tell_what_containers_do() {
     }
 }
 
-#[test]
-fn prometheus_reads_them_and_every_query_of_the_dashboard_finds_something() {
+pub fn prometheus_reads_them_and_every_query_of_the_dashboard_finds_something(
+    lab: &Lab,
+    overlay: &Overlay,
+) -> Result<()> {
     let prometheus = require_program("prometheus");
-    test(BIN, LabSpec::default(), |lab| {
-        let overlay = Overlay::start(lab, &format!("--metrics {WEB}"))?;
-        let host = lab.host(1);
-        let config = lab.dir().join("prometheus.yml");
-        fs::write(
-            &config,
-            format!(
-                "global: {{scrape_interval: 1s, scrape_timeout: 1s}}\nscrape_configs:\n- \
+    let host = lab.host(1);
+    let config = lab.dir().join("prometheus.yml");
+    fs::write(
+        &config,
+        format!(
+            "global: {{scrape_interval: 1s, scrape_timeout: 1s}}\nscrape_configs:\n- \
                  job_name: overlay-dp\n  static_configs: [{{targets: ['{WEB}']}}]\n"
-            ),
-        )?;
-        let _prometheus = host.ns.start(&format!(
-            "{} --config.file={} --storage.tsdb.path={} --web.listen-address={SERVER} \
+        ),
+    )?;
+    let _prometheus = host.ns.start(&format!(
+        "{} --config.file={} --storage.tsdb.path={} --web.listen-address={SERVER} \
              --log.level=warn",
-            prometheus.display(),
-            config.display(),
-            lab.dir().join("tsdb").display(),
-        ))?;
-        // Rates need several scrapes.
-        wait_until("prometheus has scraped", 30 * SECOND, || {
-            let _ = ping(&overlay.c(1).ns, overlay.c(2).ip, 5, 56, false);
-            let samples = query(&host.ns, "min(count_over_time(overlay_dp_build_info[1m]))");
-            let first =
-                |found: Vec<Value>| found.first()?["value"][1].as_str()?.parse::<f64>().ok();
-            samples
-                .ok()
-                .and_then(first)
-                .is_some_and(|samples| samples >= 4.0)
-        })?;
-        let up = query(&host.ns, "up{job=\"overlay-dp\"} == 1")?;
-        ensure!(up.len() == 1, "{up:?}");
-        for expression in dashboard_queries()? {
-            let found = query(&host.ns, &expression).with_context(|| expression.clone())?;
-            ensure!(!found.is_empty(), "nothing is found by {expression}");
-        }
-        alerts_use_exported_metrics(host, &prometheus.with_file_name("promtool"))?;
-        Ok(overlay)
-    });
+        prometheus.display(),
+        config.display(),
+        lab.dir().join("tsdb").display(),
+    ))?;
+    // Rates need several scrapes.
+    wait_until("prometheus has scraped", 30 * SECOND, || {
+        let _ = ping(&overlay.c(1).ns, overlay.c(2).ip, 5, 56, false);
+        let samples = query(&host.ns, "min(count_over_time(overlay_dp_build_info[1m]))");
+        let first = |found: Vec<Value>| found.first()?["value"][1].as_str()?.parse::<f64>().ok();
+        samples
+            .ok()
+            .and_then(first)
+            .is_some_and(|samples| samples >= 4.0)
+    })?;
+    let up = query(&host.ns, "up{job=\"overlay-dp\"} == 1")?;
+    ensure!(up.len() == 1, "{up:?}");
+    for expression in dashboard_queries()? {
+        let found = query(&host.ns, &expression).with_context(|| expression.clone())?;
+        ensure!(!found.is_empty(), "nothing is found by {expression}");
+    }
+    alerts_use_exported_metrics(host, &prometheus.with_file_name("promtool"))?;
+    Ok(())
 }
 
 /// The alert rules pass their own tests, and the agent exports every metric in them.

@@ -5,55 +5,48 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use overlay_lab::{Host, LabSpec, Load, Overlay, iperf3, test, wait_until};
+use overlay_lab::{Host, Lab, Load, Overlay, iperf3, wait_until};
 use portable_pty::{CommandBuilder, PtySize, native_pty_system};
-
-use crate::BIN;
 
 const SOON: Duration = Duration::from_secs(15);
 
-#[test]
-fn top_shows_rates_and_obeys_keys() {
-    test(BIN, LabSpec::default(), |lab| {
-        let overlay = Overlay::start(lab, "")?;
-        let host = lab.host(1);
-        once_is_for_pipes(host)?;
-        let mut terminal = Terminal::start(host, "top --interval 0.5")?;
-        terminal.wait("the endpoints are shown", |screen| {
-            [
-                "test.1",
-                "test.2",
-                "uber-net",
-                "host2",
-                "192.168.1.5",
-                "2 of 2 hosts alive",
-            ]
-            .iter()
-            .all(|word| screen.contains(word))
-        })?;
-        let (from, to) = (overlay.c(1).clone(), overlay.c(2).clone());
-        let sending =
-            std::thread::spawn(move || iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 5).map(drop));
-        let fast = terminal.wait("a rate is shown", |screen| {
-            let line = screen.lines().find(|line| line.starts_with("test.1"));
-            line.is_some_and(|line| line.contains("Gbit/s") || line.contains("Mbit/s"))
-        });
-        sending.join().map_err(|_| anyhow!("iperf3"))??;
-        fast?;
-        terminal.press("/test.2\r")?;
-        terminal.wait("the filter leaves one", |screen| {
-            screen.contains("with 'test.2'")
-                && !screen.lines().any(|line| line.starts_with("test.1"))
-        })?;
-        terminal.press("q")?;
-        terminal.ends_well()?;
-        // On SIGTERM, it restores the terminal, too.
-        let mut terminal = Terminal::start(host, "top")?;
-        terminal.wait("it runs", |screen| screen.contains("test.1"))?;
-        terminal.terminate()?;
-        terminal.ends_well()?;
-        Ok(overlay)
+pub fn top_shows_rates_and_obeys_keys(lab: &Lab, overlay: &Overlay) -> Result<()> {
+    let host = lab.host(1);
+    once_is_for_pipes(host)?;
+    let mut terminal = Terminal::start(host, "top --interval 0.5")?;
+    terminal.wait("the endpoints are shown", |screen| {
+        [
+            "test.1",
+            "test.2",
+            "uber-net",
+            "host2",
+            "192.168.1.5",
+            "2 of 2 hosts alive",
+        ]
+        .iter()
+        .all(|word| screen.contains(word))
+    })?;
+    let (from, to) = (overlay.c(1).clone(), overlay.c(2).clone());
+    let sending =
+        std::thread::spawn(move || iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 5).map(drop));
+    let fast = terminal.wait("a rate is shown", |screen| {
+        let line = screen.lines().find(|line| line.starts_with("test.1"));
+        line.is_some_and(|line| line.contains("Gbit/s") || line.contains("Mbit/s"))
     });
+    sending.join().map_err(|_| anyhow!("iperf3"))??;
+    fast?;
+    terminal.press("/test.2\r")?;
+    terminal.wait("the filter leaves one", |screen| {
+        screen.contains("with 'test.2'") && !screen.lines().any(|line| line.starts_with("test.1"))
+    })?;
+    terminal.press("q")?;
+    terminal.ends_well()?;
+    // On SIGTERM, it restores the terminal, too.
+    let mut terminal = Terminal::start(host, "top")?;
+    terminal.wait("it runs", |screen| screen.contains("test.1"))?;
+    terminal.terminate()?;
+    terminal.ends_well()?;
+    Ok(())
 }
 
 fn once_is_for_pipes(host: &Host) -> Result<()> {

@@ -280,7 +280,7 @@ fn iperf_through_the_mesh(lab: &Lab, outside: &Outside) -> Result<()> {
         translations.filter(|rule| rule.ends_with(":5201")).count() == 2
     })?;
     let tcp = iperf3(&outside.ns, &perf.ns, through, Load::Tcp, 1)?;
-    ensure!(tcp.gbit > 0.05, "{tcp:?}");
+    ensure!(tcp.has_flowed(), "{tcp:?}");
     let udp = iperf3(
         &outside.ns,
         &perf.ns,

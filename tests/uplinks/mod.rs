@@ -90,7 +90,7 @@ fn carries_tcp(from: &Container, to: &Container) -> Result<()> {
     from.wait_reaches(to, NOTICED)?;
     let tcp = iperf3(&from.ns, &to.ns, to.ip, Load::Tcp, 1)?;
     // More than the first window, which is all that is sent if large packets are lost.
-    ensure!(tcp.gbit > 0.002 || emulated(), "{tcp:?}");
+    ensure!(tcp.has_flowed() || emulated(), "{tcp:?}");
     Ok(())
 }
 

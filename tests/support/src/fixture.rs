@@ -48,6 +48,50 @@ pub fn test<T>(bin: &str, spec: LabSpec, body: impl FnOnce(&Lab) -> Result<T>) {
     }
 }
 
+/// Runs cases that share a lab, as in `cases!(lab, (lab, &overlay), [first, second])`. Each is a function of these
+/// arguments, and must leave the lab fit for the later ones. [`Lab::conclude_case`] follows each.
+#[macro_export]
+macro_rules! cases {
+    ($lab:expr, $arguments:tt, [$($case:path),+ $(,)?]) => {
+        $($lab.conclude_case(stringify!($case), $case $arguments)?;)+
+    };
+}
+
+impl Lab {
+    /// Checks the result of one of a test's [cases](crate::cases), and then the hosts, as at a test's end.
+    ///
+    /// # Errors
+    /// Returns an error that names the case.
+    pub fn conclude_case(&self, name: &str, result: Result<()>) -> Result<()> {
+        let verified = result.and_then(|()| self.verify_clean(VERIFY_WAIT));
+        verified.with_context(|| format!("in the case {name}"))
+    }
+
+    /// Removes the containers that earlier cases have added, and waits until no host lists one.
+    ///
+    /// # Errors
+    /// Returns an error if a command fails.
+    pub fn without_containers(&self) -> Result<&Lab> {
+        let hosts = Vec::from_iter(self.hosts().iter().filter(|host| host.has_agent()));
+        for host in &hosts {
+            let listed = host.overlay_json("container ls --local")?;
+            for row in listed.as_array().context("no list")? {
+                let [name, network] =
+                    ["name", "network"].map(|field| row[field].as_str().unwrap_or_default());
+                host.overlay(&format!("container rm {name} --network {network}"))?;
+            }
+        }
+        let is_empty = |host: &&Host| {
+            host.overlay("container ls -q")
+                .is_ok_and(|names| names.trim().is_empty())
+        };
+        wait_until("all containers are gone", VERIFY_WAIT, || {
+            hosts.iter().all(is_empty)
+        })?;
+        Ok(self)
+    }
+}
+
 /// The path of the released binary that upgrades start from.
 ///
 /// # Panics

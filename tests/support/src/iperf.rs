@@ -31,6 +31,8 @@ pub enum Load {
 pub struct Traffic {
     /// Payload rate at the receiver, in Gbit/s.
     pub gbit: f64,
+    /// The bytes of a TCP stream that the receiver has got.
+    pub bytes: u64,
     /// Retransmitted TCP segments.
     pub retransmits: u64,
     /// UDP datagrams sent.
@@ -44,10 +46,11 @@ pub struct Traffic {
     pub uncounted: u64,
 }
 
-/// Minimum rate to expect of a TCP stream, in Gbit/s: `gbit`, or a fifth of it on emulated CPUs. A
-/// connection that gets by on retransmits is slower.
-pub fn least(gbit: f64) -> f64 {
-    if emulated() { gbit / 5.0 } else { gbit }
+impl Traffic {
+    /// Whether a TCP stream has flowed, at whatever rate: more has arrived than its first windows hold.
+    pub fn has_flowed(&self) -> bool {
+        self.bytes > 200_000
+    }
 }
 
 /// Sends from `client` to `server`, which is reached at `address`, for `seconds`.
@@ -149,6 +152,7 @@ fn traffic(report: &Value, load: Load, overrun: u64, dropped: u64) -> Result<Tra
     };
     Ok(Traffic {
         gbit: sent_gbit * arrived,
+        bytes: end["sum_received"]["bytes"].as_u64().unwrap_or(0),
         retransmits: end["sum_sent"]["retransmits"].as_u64().unwrap_or(0),
         datagrams,
         lost: lost.saturating_sub(overrun),

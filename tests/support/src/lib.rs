@@ -76,7 +76,7 @@ pub use fixture::{
 };
 pub use flapping::{Flapping, Tally};
 pub use flows::{Counts, FlowSpec, Flows, Style};
-pub use iperf::{Load, Traffic, iperf3, least};
+pub use iperf::{Load, Traffic, iperf3};
 pub use lab::{Host, Lab, LabSpec};
 pub use link::parse_mac;
 pub use name_client::resolves_throughout;

@@ -333,7 +333,9 @@ pub fn program(name: &str) -> Option<PathBuf> {
 /// # Panics
 /// Panics if it is not installed.
 pub fn require_program(name: &str) -> PathBuf {
-    program(name).unwrap_or_else(|| panic!("this test needs {name}: 'cargo xtask ci' installs it"))
+    program(name).unwrap_or_else(|| {
+        panic!("this test needs {name}: 'cargo xtask test --extended' installs it")
+    })
 }
 
 /// The command line as typed, without the nsenter in front.

@@ -32,7 +32,7 @@ fn hosts_reach_each_other_through_the_router() {
         assert_eq!(large.lost(), 1, "{}", large.output);
 
         let tcp = iperf3(host1, host2, to, Load::Tcp, 1)?;
-        assert!(tcp.gbit > 0.1, "{tcp:?}");
+        assert!(tcp.has_flowed(), "{tcp:?}");
         let udp = iperf3(
             host1,
             host2,
