@@ -13,12 +13,8 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  task:
-    strategy:
-      fail-fast: false
-      matrix:
-        task: [ci, tiers slow]
-    timeout-minutes: 240
+  ci:
+    timeout-minutes: 90
     runs-on: ubuntu-24.04
     container:
       image: rust:1.100-bookworm
@@ -31,4 +27,4 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - run: cargo --locked xtask ${{ matrix.task }}
+      - run: .ci/run

@@ -27,7 +27,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/tools
-      - run: cargo --locked xtask tiers unit basic
+      - run: cargo --locked xtask test
       - run: cargo xtask dist --image "$IMAGE" --source "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - run: cargo xtask publish --image "$IMAGE" --tag "$GITHUB_REF_NAME" --user "$GITHUB_ACTOR"
         env:

@@ -1,4 +1,4 @@
-//! Cargo's subcommands that run tests and make and check packages, each in a pinned version.
+//! Cargo's subcommands that make and check packages, each in a pinned version.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,8 +15,6 @@ pub const CARGO_GENERATE_RPM: Tool = Tool("cargo-generate-rpm", "0.21.1", &[]);
 pub const CARGO_DENY: Tool = Tool("cargo-deny", "0.19.0", &[]);
 /// Collects the dependencies' licenses.
 pub const CARGO_ABOUT: Tool = Tool("cargo-about", "0.9.3", &["--features=cli"]);
-/// Runs the tests. Its default features only add updating itself, and tracing.
-pub const CARGO_NEXTEST: Tool = Tool("cargo-nextest", "0.9.143", &["--no-default-features"]);
 
 /// A program of crates.io: its name, its version, and options for `cargo install`.
 #[derive(Clone, Copy)]

@@ -81,7 +81,7 @@ pub fn lint_if_installed() -> Result<()> {
         return lint();
     }
     step(format!(
-        "SKIPPED clippy on {DIR}/src: no rust-src; 'cargo xtask tiers ebpf' installs it"
+        "SKIPPED clippy on {DIR}/src: no rust-src; 'cargo xtask build-ebpf --check' installs it"
     ));
     Ok(())
 }

@@ -65,9 +65,7 @@ enum Task {
     AsRoot { command: Vec<std::ffi::OsString> },
     /// Check formatting, clippy's lints and rustdoc
     Lint,
-    /// All that a change must pass: 'test', 'lint' and 'test --extended'
-    Ci,
-    /// All that a release must pass, with fixed seeds; skips the tiers whose inputs haven't changed since they passed
+    /// The checks that CI leaves out, by area: a change must pass those that cover it, and a release all
     Tiers(tiers::Options),
     /// The long searches for new faults, with new seeds each time
     Explore(tiers::ExploreOptions),
@@ -149,15 +147,9 @@ struct TestArgs {
     /// Unit tests alone
     #[arg(long)]
     quick: bool,
-    /// The tests that CI adds: more scenarios, upgrades, other kernels; needs Debian 12
+    /// The tests that CI adds: doc tests, README's examples, Linux 6.1's verifier, and a few larger labs; needs Debian 12
     #[arg(long, conflicts_with = "quick")]
     extended: bool,
-    /// The remaining tests, which take minutes each; needs Debian 12
-    #[arg(long, conflicts_with_all = ["quick", "extended"])]
-    slow: bool,
-    /// Only the doc tests, and the demo against README's output
-    #[arg(long, conflicts_with_all = ["quick", "extended", "slow"])]
-    examples: bool,
 }
 
 fn main() -> ExitCode {
@@ -191,16 +183,13 @@ fn run(task: Task) -> anyhow::Result<bool> {
         Task::Demo(options) => return demo::run(&options),
         Task::Test(args) if args.quick => return test::unit(),
         Task::Test(args) if args.extended => return test::extended(),
-        Task::Test(args) if args.slow => return test::slow(),
-        Task::Test(args) if args.examples => test::examples()?,
         Task::Test(_) => return test::basic(),
         // The parser drops a leading `--`, which cargo needs.
         Task::Bench { .. } => return bench::run(&Vec::from_iter(std::env::args().skip(2))),
         Task::AsRoot { command } => return sudo::serve(&command),
         Task::Notices => notices::write()?,
         Task::Lint => lint::check()?,
-        Task::Ci => return Ok(test::basic()? && lint::check().and_then(|()| test::extended())?),
-        Task::Tiers(options) => return tiers::gate(&options),
+        Task::Tiers(options) => return tiers::check(&options),
         Task::Explore(options) => return tiers::explore(&options),
         Task::Advisories => release::check_dependencies(&["advisories"])?,
         Task::Fuzz(args) => {

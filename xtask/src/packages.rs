@@ -89,7 +89,7 @@ pub const REGISTRY: Package = package(
     "serves our image to a swarm",
 );
 
-/// Programs that the extended tests need in addition to [`BASIC_TESTS`].
+/// Programs that the extended tests and the tiers need in addition to [`BASIC_TESTS`].
 pub const EXTENDED_TESTS: [Package; 12] = [
     package(
         "containernetworking-plugins",

@@ -13,9 +13,8 @@ use crate::process::{is_root, root, step, target_dir};
 /// How often sudo's timestamp is renewed, so that it doesn't ask again after a long build.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// The beginnings of the variables that root's steps get.
-const VARIABLES: [&str; 9] = [
+const VARIABLES: [&str; 8] = [
     "OVERLAY_DP_",
-    "NEXTEST_",
     "PROPTEST_",
     "RUST_",
     "CARGO_TARGET_DIR",

@@ -1,6 +1,6 @@
-//! Builds test programs with cargo, and runs them directly, so that the basic tests need no further tool.
+//! Builds test programs with cargo, and runs them directly, so that no further tool is needed.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -11,12 +11,10 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::Background;
 use serde_json::Value;
 
-use super::concurrent_labs;
+use super::labs::cores;
 use crate::process::{cargo, in_workspace, output, without_test_settings};
 use crate::sudo;
 
-/// A job that takes longer than this hangs.
-const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 /// The further time in which a killed job's lab is removed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,6 +32,9 @@ pub struct Program {
 pub struct Job {
     name: String,
     command: Command,
+    timeout: Duration,
+    /// Whether its output is printed even if it passes.
+    is_verbose: bool,
 }
 
 /// The sum of the programs' summaries.
@@ -89,21 +90,23 @@ pub fn list(program: &Path, arguments: &[&str]) -> Result<Vec<String>> {
 }
 
 impl Program {
-    /// A job that runs all its tests.
-    pub fn job(&self) -> Job {
+    /// A job that runs all its tests, and is killed after `timeout`.
+    pub fn job(&self, timeout: Duration) -> Job {
         let mut command = in_workspace("timeout");
         without_test_settings(&mut command)
             // The limit is part of the command, because a user can't kill what sudo runs.
             .args(["--foreground", "--verbose", "--signal=KILL"])
-            .arg(JOB_TIMEOUT.as_secs().to_string())
+            .arg(timeout.as_secs().to_string())
             .arg(&self.path)
             .current_dir(&self.dir)
             // The longest tests of the libraries wait for timeouts, as labs do.
-            .arg(format!("--test-threads={}", concurrent_labs()));
+            .env("RUST_TEST_THREADS", (3 * cores()).to_string());
         let package = self.dir.file_name().unwrap_or_default();
         Job {
             name: format!("{} in {}", self.name, package.display()),
             command,
+            timeout,
+            is_verbose: false,
         }
     }
 }
@@ -116,6 +119,31 @@ impl Job {
         self
     }
 
+    /// Restricts the job to a module's tests, which run one after the other.
+    pub fn module(mut self, prefix: &str) -> Job {
+        self.name = prefix.to_owned();
+        self.command.args(["--test-threads=1", prefix]);
+        self
+    }
+
+    /// Includes the tests with `#[ignore]`.
+    pub fn even_if_ignored(mut self) -> Job {
+        self.command.arg("--include-ignored");
+        self
+    }
+
+    /// Adds environment variables.
+    pub fn with_env(mut self, env: &[(&str, OsString)]) -> Job {
+        self.command.envs(env.iter().cloned());
+        self
+    }
+
+    /// Chooses whether the tests' output is printed even if they pass.
+    pub fn verbose(mut self, is_verbose: bool) -> Job {
+        self.command.args(is_verbose.then_some("--show-output"));
+        Job { is_verbose, ..self }
+    }
+
     /// Runs it as root, through sudo if necessary.
     pub fn with_root(mut self) -> Job {
         self.command = sudo::as_root(&self.command);
@@ -126,14 +154,15 @@ impl Job {
     fn run(self) -> Tally {
         let started = Instant::now();
         let done = Background::start(self.command)
-            .and_then(|job| job.finish(JOB_TIMEOUT + CLEANUP_TIMEOUT));
+            .and_then(|job| job.finish(self.timeout + CLEANUP_TIMEOUT));
         let summary = done.as_ref().ok().and_then(|done| summary(&done.stdout));
         let mut tally = summary.unwrap_or_default();
         let result = done
             .and_then(|done| done.ok())
-            .and_then(|_| summary.context("it has printed no summary"));
+            .and_then(|output| summary.map(|_| output).context("it has printed no summary"));
         let line = format!("{:4} s  {}", started.elapsed().as_secs(), self.name);
         match result {
+            Ok(output) if self.is_verbose => eprintln!("    passed {line}\n{output}"),
             Ok(_) => eprintln!("    passed {line}"),
             Err(error) => {
                 eprintln!("    FAILED {line}\n{error:#}");
@@ -159,6 +188,24 @@ pub fn run(jobs: Vec<Job>, concurrency: usize) -> Tally {
         }
     });
     total.into_inner().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Tally {
+    /// The tally of one check.
+    pub fn of(has_passed: bool) -> Tally {
+        Tally {
+            passed: has_passed.into(),
+            failed: (!has_passed).into(),
+            ignored: 0,
+        }
+    }
+
+    /// Prints the summary. Returns whether all tests have passed.
+    pub fn conclude(self) -> bool {
+        let (passed, failed, ignored) = (self.passed, self.failed, self.ignored);
+        eprintln!("{passed} passed, {failed} failed, {ignored} skipped");
+        failed == 0
+    }
 }
 
 impl std::ops::AddAssign for Tally {
@@ -204,8 +251,12 @@ mod tests {
             let job = || {
                 let mut command = Command::new("sh");
                 command.args(["-c", script]);
-                let name = script.to_owned();
-                Job { name, command }
+                Job {
+                    name: script.to_owned(),
+                    command,
+                    timeout: CLEANUP_TIMEOUT,
+                    is_verbose: false,
+                }
             };
             let total = run(vec![job(), job(), job()], 2);
             let counts = [total.passed, total.failed, total.ignored];

@@ -1,32 +1,33 @@
-//! Which tests belong to which command and tier.
+//! The end-to-end tests that CI runs. [The tiers](crate::tiers) have all others.
 //!
-//! The lists name end-to-end tests. An entry that ends with `::` or `_` stands for all tests that begin with it.
+//! Lists consist of entries. One that ends with `::` or `_` stands for the tests that begin with it, apart from
+//! those that a longer entry of CI or of a tier names.
+
+use super::labs::{Labs, Size};
+use crate::tiers;
 
 /// The test program of `tests/main.rs`.
 pub const END_TO_END: &str = "e2e";
 /// The only other test program that needs more than the basic tests' packages.
 pub const TSHARK: &str = "tshark";
-
-/// These compare the manual's text with the code, and need no lab.
-pub const MANUAL: &[&str] = &[
-    "conformance::the_document_is_up_to_date",
-    "docker::swarm::production::the_page_promises_what_is_tested",
-    "docker::swarm::reference::answers::",
-    "docker::swarm::reference::exceptions::",
-];
+/// These tests share the programs that they load, and so one process. Every other test has its own.
+pub const ONE_PROCESS: &str = "bpf_programs::";
 
 /// The labs of `cargo xtask test`, with the longest ones first: about one for each main feature. They may only
-/// use the packages `LAB` and `BASIC_TESTS`, and neither the previous release nor target/engines.
-pub const BASIC: &[&str] = &[
+/// use the packages `LAB` and `BASIC_TESTS`, and not target/engines.
+pub const BASIC: Labs = Labs::small(&[
     "docker::swarm::cloud::readmes_stack_runs",
+    ONE_PROCESS,
     "nat_traversal::hosts_anywhere",
     "docker::tutorial::networks_that_every_docker_has",
     "multicast::members_alone_get_it",
     "network_policy::policies_decide_who_reaches_whom",
     "two_hosts::tcx",
     "agents_down::policies_services_and_names_outlive_both_agents",
+    "plain::commands_run_on_the_network",
     "cluster::quorum::backup_and_restore",
     "cni::containers_of_two_hosts_come_are_checked_and_go",
+    "docker::protocol::one_agent_answers_all_calls",
     "doctor::the_kernel_passes_where_an_agent_works",
     "egress::tcx",
     "encrypted::tcx",
@@ -34,11 +35,7 @@ pub const BASIC: &[&str] = &[
     "ipv6_underlay::tcx_and_xdp",
     "lifecycle::detach_undoes_everything",
     "lifecycle::restarts_at_full_load_lose_nothing_with_tcx",
-    "names::names_as_docker_shows_them",
-    "package::neither_package_replaces_a_running_agent_that_is_too_old",
-    "package::removing_either_package_keeps_a_managers_backup",
-    "package::the_manifest_fits_the_unit_and_the_conflist",
-    "plain::a_command_is_on_the_network_while_it_runs",
+    "names::names_are_resolved",
     "podman::with_this_machines_podman",
     "policy::audit::a_trace_to_a_vip_names_the_policy_of_a_backend_on_the_same_host",
     "policy::audit::audited_connections_become_policies",
@@ -48,96 +45,64 @@ pub const BASIC: &[&str] = &[
     "verify::new_hosts_and_containers_drop_nothing",
     "vip::redispatch::tcx_redispatches",
     "vip::tcx_balances",
-    // These never wait, so they fill the time in which the last labs do.
-    "bpf_programs::",
-];
+    // These need no lab.
+    "conformance::the_document_is_up_to_date",
+    "docker::swarm::chaos::installed::losses::a_driver_that_has_not_recovered_excuses_no_loss",
+    "docker::swarm::chaos::installed::losses::each_text_must_select_a_row",
+    "docker::swarm::generated::the_fixed_seeds_have_a_deployment_at_a_gate",
+    "docker::swarm::production::the_page_promises_what_is_tested",
+    "docker::swarm::reference::answers::",
+    "docker::swarm::reference::exceptions::",
+    "errors::wrong_arguments_are_json_errors_when_json_is_asked_for",
+    "package::a_copied_unit_gets_the_address_families",
+    "package::neither_package_replaces_a_running_agent_that_is_too_old",
+    "package::removing_either_package_keeps_a_managers_backup",
+    "package::the_manifest_fits_the_unit_and_the_conflist",
+    "plain::completion_and_manual_are_complete",
+]);
 
-/// The labs that don't fit in CI's 35 minutes on two cores. Tests of README's commands don't belong here.
-pub const SLOW: &[&str] = &[
-    "chaos::",
-    "cluster::addresses::exhaustion_",
-    "cluster::far::",
-    "cluster::kills::",
-    "cluster::large::",
-    "cluster::recovery::",
-    "docker::swarm::availability::",
-    "docker::swarm::chaos::",
-    "docker::swarm::diagnosis::",
-    "docker::swarm::emergency::",
-    "docker::swarm::generated::",
-    "docker::swarm::ingress::",
-    "docker::swarm::install::",
-    "docker::swarm::lifetime::",
-    "docker::swarm::migration::a_",
-    "docker::swarm::plain_migration::",
-    "docker::swarm::reachability::",
-    "docker::swarm::reference::names_",
-    "docker::swarm::single_replica::",
-    "docker::swarm::stack::mesh::policies_hold_in_the_ingress_network_of_",
-    "docker::swarm::the_swarm_tutorial_with_",
-    "firewall::predictions_for_port_mappings_agree_with_the_kernel",
-    "kernels::whole::",
-    "long_run::",
-    "options::",
-];
+/// The labs of `cargo xtask test --extended`: the other features that README shows.
+pub const EXTENDED: Labs = Labs {
+    size: Size::Large,
+    ..Labs::small(&[
+        "docker::swarm::quick_start::from_the_installation_to_the_uninstallation",
+        "docker::swarm::migration::only_the_driver_changes",
+        "kernels::linux_6_1_loads_the_programs",
+        "two_hosts::xdp",
+        "vip::hold::tcx_holds_connections",
+        "seeing::page::the_status_page_shows_the_cluster_and_follows_it",
+    ])
+};
 
-/// A set of tests. Each test without `#[ignore]` is in exactly one of the first four.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Set {
-    /// The libraries' tests, and [`MANUAL`].
-    Unit,
-    /// See [`BASIC`].
-    Basic,
-    /// The end-to-end tests that no list names.
-    Extended,
-    /// See [`SLOW`].
-    Slow,
-    /// These end-to-end tests, even if they have `#[ignore]`.
-    Named(&'static [&'static str]),
+/// Whether an entry stands for the test with this name, and no longer one does.
+pub fn owns(entry: &str, name: &str) -> bool {
+    let is_closer = |other: &str| other.len() > entry.len() && matches(other, name);
+    matches(entry, name) && !entries().any(is_closer)
 }
 
-impl Set {
-    /// The set in nextest's syntax.
-    pub fn filterset(self) -> String {
-        let listed = |entries: &[&str]| {
-            let patterns = entries.iter().map(|entry| {
-                let end = if is_prefix(entry) { "" } else { "$" };
-                format!("{entry}{end}")
-            });
-            let patterns = Vec::from_iter(patterns).join("|");
-            format!("(binary({END_TO_END}) & test(/^({patterns})/))")
-        };
-        match self {
-            Set::Unit => format!("(not binary({END_TO_END}) | {})", listed(MANUAL)),
-            Set::Basic => listed(BASIC),
-            Set::Extended => format!(
-                "(binary({END_TO_END}) - {})",
-                listed(&[MANUAL, BASIC, SLOW].concat())
-            ),
-            Set::Slow => listed(SLOW),
-            Set::Named(entries) => listed(entries),
-        }
-    }
+/// Describes an entry that stands for none of the tests with these names, or a test that nothing runs.
+pub fn find_mistake(names: &[String]) -> Option<String> {
+    let mut all = entries().chain(tiers::entries(tiers::EXPLORE));
+    let stale = all.find(|entry| !names.iter().any(|name| matches(entry, name)));
+    let is_orphan = |name: &&String| !entries().any(|entry| matches(entry, name));
+    let orphan = names.iter().find(is_orphan);
+    stale
+        .map(|entry| format!("there is no test '{entry}'"))
+        .or(orphan.map(|name| format!("the test '{name}' is in no tier")))
+}
+
+/// The entries of CI and of the tiers.
+fn entries() -> impl Iterator<Item = &'static str> {
+    let ci = BASIC.tests.iter().chain(EXTENDED.tests).copied();
+    ci.chain(tiers::entries(tiers::TIERS))
 }
 
 fn is_prefix(entry: &str) -> bool {
     entry.ends_with([':', '_'])
 }
 
-/// Whether a list's entry stands for the test with this name.
-pub fn selects(entry: &str, name: &str) -> bool {
+fn matches(entry: &str, name: &str) -> bool {
     name == entry || is_prefix(entry) && name.starts_with(entry)
-}
-
-/// Whether one of a list's entries stands for the test with this name.
-pub fn is_listed(entries: &[&str], name: &str) -> bool {
-    entries.iter().any(|entry| selects(entry, name))
-}
-
-/// Returns an entry that stands for none of the tests with these names.
-pub fn stale_entry<'a>(entries: &[&'a str], names: &[String]) -> Option<&'a str> {
-    let mut entries = entries.iter().copied();
-    entries.find(|entry| !names.iter().any(|name| selects(entry, name)))
 }
 
 #[cfg(test)]
@@ -145,22 +110,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_a_name_or_a_prefix() {
-        let names = ["vip::tcx_balances".to_owned()];
-        let entries = ["vip::", "vip::tcx_", "vip::tcx_balances", "vip::tcx"];
-        assert_eq!(stale_entry(&entries, &names), Some("vip::tcx"));
+    fn the_longest_entry_owns_a_test() {
+        assert!(owns("vip::tcx_balances", "vip::tcx_balances"));
+        assert!(!owns("vip::", "vip::tcx_balances"));
+        assert!(owns("vip::", "vip::a_new_lab"));
+        assert!(!owns("egress::tcx", "egress::tcx_again"));
+    }
+
+    #[test]
+    fn a_stale_entry_and_a_test_without_a_tier_are_found() {
+        let all = entries().chain(tiers::entries(tiers::EXPLORE));
+        let mut names = Vec::from_iter(all.map(str::to_owned));
+        assert_eq!(find_mistake(&names), None);
+        names.push("new_module::lab".to_owned());
+        assert!(
+            find_mistake(&names)
+                .unwrap()
+                .contains("'new_module::lab' is in no tier")
+        );
+        names.retain(|name| name != "egress::tcx");
         assert_eq!(
-            Set::Named(&["vip::", "vip::tcx"]).filterset(),
-            "(binary(e2e) & test(/^(vip::|vip::tcx$)/))"
+            find_mistake(&names).unwrap(),
+            "there is no test 'egress::tcx'"
         );
     }
 
     #[test]
-    fn no_test_is_listed_twice() {
-        let entries = [MANUAL, BASIC, SLOW].concat();
-        for entry in &entries {
-            let selecting = entries.iter().filter(|other| selects(other, entry));
-            assert_eq!(selecting.count(), 1, "{entry}");
+    fn no_prefix_is_listed_twice() {
+        for prefix in entries().filter(|entry| is_prefix(entry)) {
+            assert_eq!(
+                entries().filter(|entry| *entry == prefix).count(),
+                1,
+                "{prefix}"
+            );
         }
+    }
+
+    #[test]
+    fn no_entry_takes_a_test_from_the_shared_process() {
+        assert_eq!(
+            entries()
+                .filter(|entry| entry.starts_with(ONE_PROCESS))
+                .count(),
+            1
+        );
     }
 }

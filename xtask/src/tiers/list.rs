@@ -1,114 +1,210 @@
-//! The tiers of the gate and of `explore`, and which of them run side by side.
+//! The tiers, and the searches of `explore`.
 
-use super::inputs::Area::{self, Benchmarks, EndToEnd, Kubernetes, Machines, NoLab};
-use super::step::Step::{self, Build, Task, Tests};
-use super::step::TestRun;
-use crate::test::selection::Set;
+use std::time::Duration;
 
-/// A check with a result of its own.
-#[derive(Clone, Copy)]
+use super::step::Step::{self, Build, CargoTest, Task, Tests};
+use crate::test::labs::{Labs, Need, Size};
+
+/// The checks of one area.
 pub struct Tier {
     /// Its name on the command line.
     pub name: &'static str,
-    /// The tier ends with the first step that fails.
+    /// They run one after the other.
     pub steps: &'static [Step],
-    /// The files that it depends on, besides those that all tiers do.
-    pub areas: &'static [Area],
 }
 
-/// Tiers that run one after the other.
-pub type Lane = &'static [Tier];
-/// Lanes that run side by side. Only the first one has the terminal, and may have a step with [`Tests`].
-pub type Stage = &'static [Lane];
-
-const EVERYTHING: &[Area] = &[NoLab, EndToEnd, Benchmarks, Kubernetes, Machines];
-
+const QUICK_START: &str = "docker::swarm::quick_start::from_the_installation_to_the_uninstallation";
 const TUTORIAL: &str = "docker::swarm::production::the_tutorial_works_as_printed";
-const QUICK_START: &str = "docker::swarm::quick_start::";
 const LOSSES: &str = "docker::swarm::chaos::installed::losses::beside_dockers_driver";
-/// The rows of [`LOSSES`] in the gate.
+const STACKS: &str = "docker::swarm::generated::stacks_behave_as_if_only_the_driver_had_changed";
+const REFERENCE: &str = "docker::swarm::reference::names_and_ports_lead_where_dockers_do";
+const CHAOS: &str = "chaos::nothing_acknowledged_is_lost";
+/// The rows of [`LOSSES`] that a tier runs.
 const MAIN_EVENTS: &str = "rolling update|closes its listener|Docker stops, worker|down for 3 s, worker|\
                            agent is killed, and a task ends, worker|power cut, leader";
 
-/// What a release must pass. All seeds are the tests' own fixed ones.
-pub const GATE: &[Stage] = &[
-    // These keep all CPUs busy.
-    &[&[
-        tier("lint", &[Task("lint")], EVERYTHING),
-        tier("unit", &[Tests(shared(Set::Unit))], EVERYTHING),
-        tier("basic", &[Tests(shared(Set::Basic))], &[EndToEnd]),
-        tier("extended", &[Tests(shared(Set::Extended))], &[EndToEnd]),
-        tier("examples", &[Task("test --examples")], &[EndToEnd]),
-    ]],
-    // These mostly wait, and leave CPU time to the builds.
-    &[
-        &[
-            tier("slow", &[Tests(shared(Set::Slow))], &[EndToEnd]),
-            tier("swarm", &[Tests(SWARM)], &[EndToEnd]),
-        ],
-        &[tier("kubernetes", &[Task(UPGRADE)], &[Kubernetes])],
-        &[
-            tier("optimized", &[Build("bench --no-run")], &[Benchmarks]),
-            tier("ebpf", &[Build("build-ebpf --check")], &[]),
-        ],
-    ],
-    // Emulated machines need a CPU each, and limits on times an idle machine.
-    &[&[
-        tier("kubernetes-rollout", &[Task(ROLLOUT)], &[Kubernetes]),
-        tier("machines", &[Task("machines plain")], &[Machines]),
-        tier("bench", &[Task("bench --no-fail-fast")], &[Benchmarks]),
-        tier("bench-swarm", &[Task(BENCH_SWARM)], &[Benchmarks]),
-    ]],
+/// With CI, these run every test. All seeds are the tests' own fixed ones.
+pub const TIERS: &[Tier] = &[
+    tier("dataplane", DATAPLANE),
+    tier("cluster", CLUSTER),
+    tier("docker", DOCKER),
+    tier("swarm", SWARM),
+    tier("migration", MIGRATION),
+    tier("kubernetes", KUBERNETES),
+    tier("upgrade", UPGRADE),
+    tier("machines", MACHINES),
+    tier("bench", BENCH),
 ];
 
-const BENCH_SWARM: &str = "bench --bench end_to_end -- --swarm --wire gso";
-const UPGRADE: &str = "kubernetes --upgrade";
-const ROLLOUT: &str = "kubernetes encrypted removal";
+const DATAPLANE: &[Step] = &[
+    Tests(Labs::small(&[
+        "firewall::",
+        "multicast::",
+        "vip::",
+        "conformance::",
+        "crypt_queues::",
+        "egress::",
+        "encrypted::",
+        "floating::",
+        "forwarded_gso::",
+        "ipsec::",
+        "ipv6_underlay::",
+        "names::",
+        "offloads::",
+        "policy::",
+        "services::",
+        "two_hosts::",
+        "underlay::",
+        "uplinks::",
+        "verify::",
+        "xdp_proof::",
+    ])),
+    Tests(large(&[
+        "hostile::",
+        "lifecycle::",
+        "mixed_hooks::",
+        "robustness::",
+    ])),
+    Build("build-ebpf --check"),
+];
 
-/// What users do with the image, on real swarms.
-const SWARM: TestRun = TestRun {
-    is_optimized: true,
-    needs_traefik: true,
-    env: &[("OVERLAY_DP_EVENTS", MAIN_EVENTS), ("OVERLAY_DP_RUNS", "1")],
-    ..shared(Set::Named(&[QUICK_START, TUTORIAL, LOSSES]))
-};
+const CLUSTER: &[Step] = &[
+    Tests(Labs::small(&[
+        "cluster::",
+        "nat_traversal::",
+        "addresses::",
+        "agents_down::",
+        "doctor::",
+        "errors::",
+        "habits::",
+        "plain::",
+        "seeing::",
+    ])),
+    Tests(large(&["long_run::", "cluster::kills::"])),
+    // Their agents restart all the time, or they have 250 containers.
+    Tests(whole(&["chaos::", "cluster::addresses::exhaustion_"])),
+];
 
-/// What takes too long for the gate, or depends on more than the repository.
-pub const EXPLORE: &[Stage] = &[&[&[
-    explored("advisories", &[Task("advisories")]),
-    explored("chaos", &[Tests(alone(&["chaos::"], CHAOS))]),
-    explored("swarm-chaos", &[Tests(alone(SWARM_CHAOS, CHAOS))]),
-    explored("migrations", &[Tests(MIGRATIONS)]),
-    explored("policies", &[Tests(POLICIES)]),
-    explored("reference", &[Tests(REFERENCE)]),
+const DOCKER: &[Step] = &[
+    Tests(large(&["options::"])),
+    Tests(Labs::small(&["docker::", "podman::", "cni::"])),
+    // What users do with the image, on real swarms.
+    Tests(Labs {
+        needs: &[Need::Optimized, Need::Tutorial],
+        settings: &[("OVERLAY_DP_EVENTS", MAIN_EVENTS), ("OVERLAY_DP_RUNS", "1")],
+        ..swarms(&[LOSSES, TUTORIAL, QUICK_START])
+    }),
+];
+
+const SWARM: &[Step] = &[Tests(swarms(&[
+    "docker::swarm::install::one_command_",
+    REFERENCE,
+    "docker::swarm::",
+]))];
+
+const MIGRATION: &[Step] = &[
+    // It migrates five stacks while it updates another, which saturates two cores.
+    Tests(Labs {
+        size: Size::Whole,
+        ..swarms(&[STACKS])
+    }),
+    Tests(swarms(&[
+        "docker::swarm::emergency::",
+        "docker::swarm::generated::",
+        "docker::swarm::migration::",
+        "docker::swarm::plain_migration::",
+    ])),
+];
+
+const KUBERNETES: &[Step] = &[
+    Tests(Labs::small(&["network_policy::"])),
+    Task("kubernetes --upgrade"),
+    Task("kubernetes encrypted removal"),
+];
+
+const UPGRADE: &[Step] = &[
+    Tests(Labs {
+        needs: &[Need::Previous, Need::CargoDeb],
+        ..swarms(&[
+            "docker::swarm::install::released::",
+            "docker::swarm::ingress::",
+            "package::",
+            "upgrade::",
+            "agents_down::an_upgrade_",
+            "docker::upgrade::",
+            "encrypted::versions::",
+            "network_policy::upgrade::",
+            "policy::older::after_an_upgrade_",
+            "seeing::all_hosts::a_host_of_the_previous_release_",
+        ])
+    }),
+    Tests(Labs {
+        needs: &[Need::Previous],
+        ..whole(&[CHAOS, "cluster::large::"])
+    }),
+];
+
+const MACHINES: &[Step] = &[
+    Tests(Labs {
+        timeout: Duration::from_hours(1),
+        ..large(&["kernels::whole::", "kernels::"])
+    }),
+    Build("bench --no-run"),
+    Task("machines plain"),
+];
+
+const BENCH: &[Step] = &[
+    Build("bench --no-run"),
+    // One short round of each benchmark, without optimization.
+    CargoTest("--bench=*"),
+    Task("bench --no-fail-fast"),
+    Task("bench --bench end_to_end -- --swarm --wire gso"),
+];
+
+/// What takes too long for a tier, or depends on more than the repository.
+pub const EXPLORE: &[Tier] = &[
+    tier("advisories", &[Task("advisories")]),
+    tier("chaos", &[Tests(CLUSTER_CHAOS)]),
+    tier("swarm-chaos", &[Tests(SWARM_CHAOS)]),
+    tier("migrations", &[Tests(MIGRATIONS)]),
+    tier("policies", &[Tests(POLICIES)]),
+    tier("reference", &[Tests(OPERATIONS)]),
     // Only the manual's table needs the range of three runs.
-    explored(
+    tier(
         "losses",
-        &[Tests(alone(&[LOSSES], &[("OVERLAY_DP_RUNS", "1")]))],
+        &[Tests(search(&[LOSSES], &[("OVERLAY_DP_RUNS", "1")]))],
     ),
-    explored("fuzz", &[Task("fuzz")]),
-    explored("image", &[Task("build-image"), Tests(IMAGE)]),
-    explored("minimal-kernel", &[Task("kernels minimal")]),
-    explored("machines-small-buffers", &[Task("machines small-buffers")]),
-    explored("machines-upgrade", &[Task("upgrade")]),
-    explored("machines-swarm", &[Task("swarm")]),
-    explored("machines-install", &[Task("swarm --install")]),
-    explored("arm64", &[Task("arm64")]),
-    explored("dist", &[Task("dist")]),
-]]];
+    tier("fuzz", &[Task("fuzz")]),
+    tier("image", &[Build("build-image"), Tests(IMAGE)]),
+    tier("minimal-kernel", &[Task("kernels minimal")]),
+    tier("machines-small-buffers", &[Task("machines small-buffers")]),
+    tier("machines-upgrade", &[Task("upgrade")]),
+    tier("machines-swarm", &[Task("swarm")]),
+    tier("machines-install", &[Task("swarm --install")]),
+    tier("arm64", &[Task("arm64")]),
+    tier("dist", &[Task("dist")]),
+];
 
-const CHAOS: &[(&str, &str)] = &[
+const TEN_MINUTES: &[(&str, &str)] = &[
     ("OVERLAY_DP_CHAOS_SECONDS", "600"),
     ("OVERLAY_DP_CHAOS_SEED", "{seed}"),
 ];
 
-const SWARM_CHAOS: &[&str] = &[
-    "docker::swarm::chaos::services_",
-    "docker::swarm::chaos::installed::the_installation_",
-];
+const CLUSTER_CHAOS: Labs = Labs {
+    needs: &[Need::Previous],
+    ..search(&[CHAOS, "chaos::"], TEN_MINUTES)
+};
 
-const MIGRATIONS: TestRun = alone(
-    &["docker::swarm::generated::"],
+const SWARM_CHAOS: Labs = search(
+    &[
+        "docker::swarm::chaos::services_answer_and_policies_hold_through_redeployments",
+        "docker::swarm::chaos::installed::the_installation_survives_what_swarm_survives",
+    ],
+    TEN_MINUTES,
+);
+
+const MIGRATIONS: Labs = search(
+    &[STACKS],
     &[
         ("OVERLAY_DP_FIRST_SEED", "{seed}"),
         ("OVERLAY_DP_SEEDS", "100"),
@@ -116,7 +212,7 @@ const MIGRATIONS: TestRun = alone(
     ],
 );
 
-const POLICIES: TestRun = alone(
+const POLICIES: Labs = search(
     &["docker::swarm::reachability::"],
     &[
         ("OVERLAY_DP_FIRST_SEED", "{seed}"),
@@ -124,8 +220,8 @@ const POLICIES: TestRun = alone(
     ],
 );
 
-const REFERENCE: TestRun = alone(
-    &["docker::swarm::reference::names_"],
+const OPERATIONS: Labs = search(
+    &[REFERENCE],
     &[
         ("OVERLAY_DP_FIRST_SEED", "{seed}"),
         ("OVERLAY_DP_SEEDS", "24"),
@@ -133,39 +229,46 @@ const REFERENCE: TestRun = alone(
     ],
 );
 
-const IMAGE: TestRun = alone(
+const IMAGE: Labs = search(
     &[QUICK_START],
     &[("OVERLAY_DP_IMAGE", "{root}/target/image.tar")],
 );
 
-const fn tier(name: &'static str, steps: &'static [Step], areas: &'static [Area]) -> Tier {
-    Tier { name, steps, areas }
+const fn tier(name: &'static str, steps: &'static [Step]) -> Tier {
+    Tier { name, steps }
 }
 
-const fn explored(name: &'static str, steps: &'static [Step]) -> Tier {
-    tier(name, steps, EVERYTHING)
-}
-
-/// Tests that share the machine.
-const fn shared(set: Set) -> TestRun {
-    TestRun {
-        set,
-        env: &[],
-        is_serial: false,
-        is_optimized: false,
-        needs_traefik: false,
+const fn large(tests: &'static [&'static str]) -> Labs {
+    Labs {
+        size: Size::Large,
+        ..Labs::small(tests)
     }
 }
 
-/// Tests that get the whole machine.
-const fn alone(
+const fn whole(tests: &'static [&'static str]) -> Labs {
+    Labs {
+        size: Size::Whole,
+        ..Labs::small(tests)
+    }
+}
+
+/// Swarm itself takes minutes for a scenario.
+const fn swarms(tests: &'static [&'static str]) -> Labs {
+    Labs {
+        timeout: Duration::from_mins(45),
+        ..large(tests)
+    }
+}
+
+/// A hundred migrations, or all events beside Docker's driver, can take more than an hour on a busy machine.
+const fn search(
     tests: &'static [&'static str],
-    env: &'static [(&'static str, &'static str)],
-) -> TestRun {
-    TestRun {
-        env,
-        is_serial: true,
-        ..shared(Set::Named(tests))
+    settings: &'static [(&'static str, &'static str)],
+) -> Labs {
+    Labs {
+        timeout: Duration::from_hours(3),
+        settings,
+        ..whole(tests)
     }
 }
 
@@ -181,9 +284,9 @@ mod tests {
     #[test]
     fn the_tiers_exist_in_the_manual_and_as_tasks() {
         let manual = fs::read_to_string(root().join("overlay-dp/docs/testing.md")).unwrap();
-        for Tier { name, steps, .. } in [GATE, EXPLORE].concat().concat().concat() {
+        for Tier { name, steps } in TIERS.iter().chain(EXPLORE) {
             assert!(manual.contains(&format!("`{name}`")), "{name}");
-            for step in steps {
+            for step in *steps {
                 if let Task(arguments) | Build(arguments) = step {
                     let words = ["xtask"].into_iter().chain(arguments.split(' '));
                     assert!(crate::Task::try_parse_from(words).is_ok(), "{name}");
@@ -193,17 +296,8 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_lane_runs_tests() {
-        for stage in [GATE, EXPLORE].concat() {
-            for Tier { name, steps, .. } in stage[1..].concat() {
-                assert!(!steps.iter().any(|step| matches!(step, Tests(_))), "{name}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_gate_has_no_new_seeds() {
-        for Tier { name, steps, .. } in GATE.concat().concat() {
+    fn the_tiers_have_no_new_seeds() {
+        for Tier { name, steps } in TIERS {
             assert!(!format!("{steps:?}").contains("{seed}"), "{name}");
         }
     }
@@ -218,10 +312,9 @@ mod tests {
         let mut found: Vec<&str> = lists
             .flat_map(|list| list.split([',', ' ', '\n']))
             .filter(|name| !name.is_empty())
-            .chain(["kubernetes", "kubernetes-rollout"])
+            .chain(["kubernetes"])
             .collect();
-        let tiers = [GATE, EXPLORE].concat().concat().concat();
-        let mut all = Vec::from_iter(tiers.iter().map(|tier| tier.name));
+        let mut all = Vec::from_iter(TIERS.iter().chain(EXPLORE).map(|tier| tier.name));
         found.sort_unstable();
         all.sort_unstable();
         assert_eq!(found, all);
