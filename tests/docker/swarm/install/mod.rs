@@ -375,10 +375,10 @@ fn migrate(bed: &Bed) -> Result<()> {
         .stderr
         .lines()
         .find_map(|line| line.split_once("add to the firewall: "));
-    docker
-        .host()
-        .ns
-        .run(remedy.with_context(|| format!("{refused:?}"))?.1)?;
+    let (_, remedy) = remedy.with_context(|| format!("{refused:?}"))?;
+    Background::start(docker.host().ns.cmd("sh", ["-c", remedy]))?
+        .finish(TIMEOUT)?
+        .ok()?;
     wait_slowly("nothing is in the way", || {
         docker.docker(&dry_run).map(|_| true)
     })?;
