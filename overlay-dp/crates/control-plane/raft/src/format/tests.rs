@@ -142,19 +142,19 @@ fn responses_keep_their_bytes() {
         received: 3,
     };
     let responses = [
-        (Response::Hello(StoreId(0x71)), "0b0071"),
-        (Response::Append(Success), "0b0100"),
+        (Response::Hello(StoreId(0x71)), "0c0071"),
+        (Response::Append(Success), "0c0100"),
         (
             Response::Append(PartialSuccess(Some(at(300)))),
-            "0b0101010502ac02",
+            "0c0101010502ac02",
         ),
-        (Response::Append(Conflict), "0b0102"),
-        (Response::Append(HigherVote(leader_vote())), "0b0103060201"),
-        (vote(Some(at(300)), true), "0b0206030001010502ac02"),
-        (vote(None, false), "0b020603000000"),
-        (snapshot, "0b0306020103"),
-        (Response::ReadIndex(Some(300)), "0b0401ac02"),
-        (Response::Refused(Fault::History), "0b0506"),
+        (Response::Append(Conflict), "0c0102"),
+        (Response::Append(HigherVote(leader_vote())), "0c0103060201"),
+        (vote(Some(at(300)), true), "0c0206030001010502ac02"),
+        (vote(None, false), "0c020603000000"),
+        (snapshot, "0c0306020103"),
+        (Response::ReadIndex(Some(300)), "0c0401ac02"),
+        (Response::Refused(Fault::History), "0c0506"),
     ];
     for (response, expected) in responses {
         let bytes = encode_response(&[FORMAT], &response);
