@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -119,6 +119,11 @@ impl Client {
             election_timeout: Duration::ZERO,
             elections: Mutex::default(),
         }
+    }
+
+    /// The path of Docker's socket.
+    pub fn socket(&self) -> &Path {
+        &self.socket
     }
 
     /// The process that serves the socket. This works before the API is served.
@@ -251,7 +256,7 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(u16, Bytes)> {
-        let started = Instant::now();
+        let (started, mut has_waited) = (Instant::now(), false);
         loop {
             let asked = timeout(limit, self.exchange(method.clone(), path, body)).await;
             let is_election = match &asked {
@@ -263,7 +268,11 @@ impl Client {
                 // Without a leader, requests queue up for Swarm's lock.
                 Err(_) => method == Method::GET,
             };
-            if !is_election || !self.wait_for_election(started).await {
+            if has_waited && !is_election {
+                self.record_election(started);
+            }
+            has_waited = is_election && self.wait_for_election(started).await;
+            if !has_waited {
                 return asked.with_context(|| format!("Docker does not answer {path}"))?;
             }
         }
@@ -274,9 +283,14 @@ impl Client {
         let has_time = started.elapsed() < self.election_timeout;
         if has_time {
             sleep(ELECTION_POLL_INTERVAL).await;
-            self.elections.lock().add(started, Instant::now());
         }
         has_time
+    }
+
+    /// Takes the time since `started` off the stopwatches. An election that doesn't end stays on them, so that
+    /// their limits still end a command.
+    pub(crate) fn record_election(&self, started: Instant) {
+        self.elections.lock().add(started, Instant::now());
     }
 
     /// Starts to measure the time in which this client's requests don't wait for an election.
@@ -480,11 +494,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut client = client_with(&dir, ["1.24", "1.51"], responses.into_iter());
         client.election_timeout = REQUEST_TIMEOUT;
+        let started = Instant::now();
+        let stopwatch = client.stopwatch();
         assert!(client.nodes().await.unwrap()[0].is_ready);
+        assert!(stopwatch.elapsed() + 2 * ELECTION_POLL_INTERVAL <= started.elapsed());
         // This node has never connected, and would be waited for each time.
         assert!(client.nodes().await.unwrap()[0].is_unknown);
         client.election_timeout = Duration::ZERO;
         assert!(client.nodes().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn an_election_that_does_not_end_counts_against_limits() {
+        let dir = tempfile::tempdir().unwrap();
+        let refusal = json!({"message": "The swarm does not have a leader."}).to_string();
+        let mut client = client_with(&dir, ["1.24", "1.51"], std::iter::repeat((500, refusal)));
+        client.election_timeout = ELECTION_POLL_INTERVAL;
+        let stopwatch = client.stopwatch();
+        assert!(client.nodes().await.is_err());
+        assert!(stopwatch.elapsed() >= ELECTION_POLL_INTERVAL);
     }
 
     #[tokio::test]

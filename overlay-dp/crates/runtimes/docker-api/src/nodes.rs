@@ -109,6 +109,9 @@ impl Client {
         let mut listed = self.list("/nodes?", &[]).await?;
         while listed.iter().any(is_awaited) && self.wait_for_election(started).await {
             listed = self.list("/nodes?", &[]).await?;
+            if !listed.iter().any(is_awaited) {
+                self.record_election(started);
+            }
         }
         let mut all = Vec::from_iter(listed.iter().map(parse));
         all.sort_by(|one, other| one.name.cmp(&other.name));

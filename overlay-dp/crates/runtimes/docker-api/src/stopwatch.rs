@@ -13,7 +13,7 @@ pub(crate) struct Pauses {
     end: Option<Instant>,
 }
 
-/// A clock that stands still while a client waits for Swarm to elect a leader.
+/// A clock that stands still while a client waits for an election that Swarm then completes.
 pub struct Stopwatch<'a> {
     pauses: &'a Mutex<Pauses>,
     started: Instant,
