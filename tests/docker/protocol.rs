@@ -137,7 +137,7 @@ fn one_host() -> LabSpec {
 fn one_agent_answers_all_calls() {
     test(BIN, one_host(), |lab| {
         let (agent, plugin) = start(lab)?;
-        a_docker_out_of_reach_is_reported(lab.host(1))?;
+        a_docker_out_of_reach_is_reported(lab)?;
         cases!(
             lab,
             (lab, &plugin),
@@ -151,8 +151,9 @@ fn one_agent_answers_all_calls() {
     });
 }
 
-/// Nothing listens at the socket that the agent was given.
-fn a_docker_out_of_reach_is_reported(host: &Host) -> Result<()> {
+/// Nothing listens at the socket that the agent was given, and then a program that closes each connection.
+fn a_docker_out_of_reach_is_reported(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
     let words = [
         "can't connect to Docker at",
         "docker.sock",
@@ -168,7 +169,20 @@ fn a_docker_out_of_reach_is_reported(host: &Host) -> Result<()> {
         !verify.status.success() && says_so(&verify.stdout),
         "{verify:?}"
     );
-    Ok(())
+
+    let socket = Dockerd::dir(lab, 1).join("docker.sock");
+    let other = UnixListener::bind(&socket)?;
+    other.set_nonblocking(true)?;
+    wait_until(
+        "the other program is reported",
+        Duration::from_secs(10),
+        || {
+            drop(other.accept());
+            let status = host.overlay("status").unwrap_or_default();
+            status.contains("docker.sock does not answer as Docker does")
+        },
+    )?;
+    Ok(std::fs::remove_file(socket)?)
 }
 
 fn what_is_malformed_or_unknown_is_refused_and_harms_nothing(

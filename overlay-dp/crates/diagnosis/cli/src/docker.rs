@@ -68,7 +68,7 @@ pub struct DockerArgs {
     /// /run/docker/plugins/overlay-dp.sock; off for instances other than the default one]
     #[arg(long, value_name = "PATH|off")]
     pub docker_plugin: Option<PathBuf>,
-    /// Docker's API socket, from which container names are read
+    /// Docker's API socket, which the driver needs
     #[arg(long, default_value = DOCKER_SOCKET, value_name = "PATH")]
     pub docker_socket: PathBuf,
 }

@@ -303,6 +303,9 @@ impl Plugin {
     /// Fails if Docker doesn't answer.
     pub async fn verify_containers(&self) -> Result<Vec<(String, String)>> {
         if !self.0.lifecycle.read(|model| model.is_connected()) {
+            // The agent waits a minute for a Docker that accepts connections and then hangs.
+            let is_awaited = self.0.needs_docker() && self.0.client.daemon().await.is_ok();
+            anyhow::ensure!(!is_awaited || self.responds().await, "no response in time");
             return Ok(Vec::new());
         }
         let is_known = |id: &str| {

@@ -267,12 +267,12 @@ codes! {
     PluginOutdated "plugin-outdated" Warning "docker" Agent []
         "Docker's plugin is older than the agent."
         "drain the node once", own;
-    DockerSilent "docker-silent" Fault "docker" Verify []
+    DockerSilent "docker-silent" Fault "docker" Verify [DockerUnreachable]
         "Docker doesn't answer the agent."
-        "see Docker's log";
+        "see Docker's log", own;
     DockerUnreachable "docker-unreachable" Fault "docker" Agent []
         "The agent can't connect to Docker."
-        "start Docker, or correct --docker-socket", own;
+        "start Docker, correct --docker-socket, or use --docker-plugin off", own;
     DockerRequest "docker-request" Warning "docker" Agent [DockerSilent, DockerUnreachable, SwarmLeaderless]
         "Requests to Docker or Swarm keep failing."
         "see Docker's log";

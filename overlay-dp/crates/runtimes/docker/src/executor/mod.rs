@@ -43,7 +43,7 @@ pub struct Executor {
 
 impl Executor {
     /// Whether it is a fault that Docker is out of reach.
-    fn needs_docker(&self) -> bool {
+    pub fn needs_docker(&self) -> bool {
         self.is_docker_required
             || self
                 .store

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use overlay_cluster::Cluster;
 use overlay_core::policy::PolicyDirection;
 use tokio::time::{sleep, timeout};
@@ -47,10 +47,7 @@ pub async fn follow_docker(
 ) {
     let client = &observer.client;
     loop {
-        let subscribed = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await;
-        let subscribed = subscribed
-            .context("Docker does not send its events")
-            .flatten();
+        let subscribed = subscribe(client).await;
         observer.set_unreachable(subscribed.as_ref().err().filter(|_| is_needed()));
         if let Ok(events) = subscribed {
             *observer.tasks_file.lock() = None;
@@ -67,15 +64,30 @@ pub async fn follow_docker(
     }
 }
 
+async fn subscribe(client: &Client) -> Result<Events> {
+    // This connects without a request, which tells a missing Docker from another program.
+    client.daemon().await?;
+    let subscribed = timeout(SUBSCRIBE_TIMEOUT, client.events(&TYPES, &EVENTS)).await;
+    let subscribed = subscribed.context("no response in time").flatten();
+    subscribed.with_context(|| {
+        format!(
+            "{} does not answer as Docker does",
+            client.socket().display()
+        )
+    })
+}
+
 impl Observer {
-    /// Records the result of an attempt to connect, and logs the first failure in a row.
+    /// Records the result of an attempt to connect, and logs when it changes.
     fn set_unreachable(&self, error: Option<&anyhow::Error>) {
         let problem = error.map(|error| {
-            format!("{error:#}: start Docker, or give the agent its socket with --docker-socket")
+            format!("{error:#}: start Docker, correct --docker-socket, or use --docker-plugin off")
         });
         let mut unreachable = self.unreachable.lock();
-        if let (None, Some(problem)) = (&*unreachable, &problem) {
-            tracing::warn!("{problem}");
+        match (&*unreachable, &problem) {
+            (None, Some(problem)) => tracing::warn!("{problem}"),
+            (Some(_), None) => tracing::info!("Docker answers again"),
+            _ => {}
         }
         *unreachable = problem;
     }
