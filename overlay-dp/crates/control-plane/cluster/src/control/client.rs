@@ -151,7 +151,12 @@ impl ControlClient {
                     let problem = match response {
                         Ok(Response::NotLeader(leader)) => {
                             hint = leader.filter(|leader| leader.id != id);
-                            "has no leader".to_owned()
+                            match &hint {
+                                Some(leader) => self.replica.state(|state| {
+                                    format!("follows {}", state.host_label(leader.id))
+                                }),
+                                None => "has no leader".to_owned(),
+                            }
                         }
                         Ok(Response::NoQuorum) => "has no majority".to_owned(),
                         Ok(Response::Unknown) => {
@@ -183,7 +188,10 @@ impl ControlClient {
                         }
                     };
                     let name = self.replica.state(|state| state.host_label(id));
-                    problems.push(format!("manager {name} at {addr}/udp: {problem}"));
+                    let problem = format!("manager {name} at {addr}/udp: {problem}");
+                    if !problems.contains(&problem) {
+                        problems.push(problem);
+                    }
                     envelope.have = self.replica.state_id();
                 }
                 let more = match 2 * electing.len() > managers.len() {
