@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use overlay_lab::{Dockerd, IMAGE, NO_REPLY, released, wait_until};
+use overlay_lab::{Dockerd, IMAGE, released, wait_until};
 
 use super::BIN;
 use super::bed::{Bed, DRIVERS, SOON, args, ip, pings, with_dockers_of};
@@ -47,7 +47,7 @@ fn containers_of_the_release_go_on() {
             lab.host(number).install(Path::new(BIN));
             agents.push(lab.start_agent(number, &args(lab, number))?);
             all_by_name(one, two)?;
-            stacks_are_known(one, addresses[1], number == 2)?;
+            stacks_are_known(one, addresses[1])?;
             let docker = if number == 1 { &*one } else { &*two };
             // A restart may change it: a host returns its addresses when its last container stops.
             ensure!(addresses[number - 1] == ip(docker, &format!("test.{number}"), "uber-net")?);
@@ -71,15 +71,14 @@ fn containers_of_the_release_go_on() {
     });
 }
 
-/// A container in `shop` is only admitted once its host tells its stack. Until then, it may be in any.
-fn stacks_are_known(docker: &Dockerd, peer: IpAddr, is_upgraded: bool) -> Result<()> {
+/// A container in `shop` is admitted, because hosts of both releases tell its stack.
+fn stacks_are_known(docker: &Dockerd, peer: IpAddr) -> Result<()> {
     for policy in ["--to stack:shop", "--to stack:other --action deny"] {
         let label = format!("overlay-dp.policy.p=--egress {policy}");
         let ping = [&label, IMAGE, "ping", "-c1", "-W1", &peer.to_string()];
         let run = docker.start_docker("run --rm --network uber-net -l", &ping)?;
         let done = run.finish(3 * SOON)?;
-        let code = if is_upgraded { 0 } else { NO_REPLY };
-        ensure!(done.status.code() == Some(code), "{policy}: {done:?}");
+        ensure!(done.status.success(), "{policy}: {done:?}");
     }
     Ok(())
 }
