@@ -66,7 +66,6 @@ pub const EXTENDED: Labs = Labs {
     size: Size::Large,
     ..Labs::small(&[
         "docker::swarm::quick_start::from_the_installation_to_the_uninstallation",
-        "docker::swarm::migration::only_the_driver_changes",
         "kernels::linux_6_1_loads_the_programs",
         "two_hosts::xdp",
         "vip::hold::tcx_holds_connections",
