@@ -97,24 +97,20 @@ const DOCKER: &[Step] = &[
 ];
 
 const SWARM: &[Step] = &[Tests(swarms(&[
-    "docker::swarm::install::one_command_",
+    "docker::swarm::diagnosis::",
     REFERENCE,
+    "docker::swarm::the_swarm_tutorial",
+    "docker::swarm::the_swarm_tutorial_with_",
     "docker::swarm::",
 ]))];
 
-const MIGRATION: &[Step] = &[
-    // It migrates five stacks while it updates another, which saturates two cores.
-    Tests(Labs {
-        size: Size::Whole,
-        ..swarms(&[STACKS])
-    }),
-    Tests(swarms(&[
-        "docker::swarm::emergency::",
-        "docker::swarm::generated::",
-        "docker::swarm::migration::",
-        "docker::swarm::plain_migration::",
-    ])),
-];
+const MIGRATION: &[Step] = &[Tests(swarms(&[
+    STACKS,
+    "docker::swarm::emergency::",
+    "docker::swarm::generated::",
+    "docker::swarm::migration::",
+    "docker::swarm::plain_migration::",
+]))];
 
 const KUBERNETES: &[Step] = &[
     Tests(Labs::small(&["network_policy::"])),
@@ -126,7 +122,8 @@ const UPGRADE: &[Step] = &[
     Tests(Labs {
         needs: &[Need::Previous, Need::CargoDeb],
         ..swarms(&[
-            "docker::swarm::install::released::",
+            "docker::swarm::install::one_command_",
+            "docker::swarm::install::",
             "docker::swarm::ingress::",
             "package::",
             "upgrade::",
