@@ -255,7 +255,12 @@ impl ApiServer {
         }
         if field("watch").is_some() {
             let since = field("resourceVersion").unwrap_or_default();
-            return response(StatusCode::OK, self.changes(collection, since).boxed());
+            // The agent takes a watch that outlasts its timeout for a sign of a hanging server.
+            let limit = field("timeoutSeconds").map_or(Duration::MAX, Duration::from_secs);
+            let changes = self
+                .changes(collection, since)
+                .take_until(tokio::time::sleep(limit));
+            return response(StatusCode::OK, changes.boxed());
         }
         let objects = self.0.objects.lock();
         let all = objects.all.get(&collection);
