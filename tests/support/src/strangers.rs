@@ -25,9 +25,9 @@ pub const CONTROL_PORT: u16 = 2377;
 /// The UDP port for gossip.
 pub const GOSSIP_PORT: u16 = 7946;
 /// The ALPN name of the control protocol, in a format that agents speak.
-const CONTROL: &[u8] = b"overlay-dp/control/11";
+const CONTROL: &[u8] = b"overlay-dp/control/12";
 /// The ALPN name of the gossip protocol, in the same format.
-pub const GOSSIP: &[u8] = b"overlay-dp/gossip/11";
+pub const GOSSIP: &[u8] = b"overlay-dp/gossip/12";
 /// The name in a manager's certificate.
 const MANAGER_NAME: &str = "managers.overlay-dp";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
