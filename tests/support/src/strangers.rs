@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use overlay_core::format::Format;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Endpoint, EndpointConfig, ServerConfig};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -24,10 +25,10 @@ use crate::{Host, Ns};
 pub const CONTROL_PORT: u16 = 2377;
 /// The UDP port for gossip.
 pub const GOSSIP_PORT: u16 = 7946;
-/// The ALPN name of the control protocol, in a format that agents speak.
-const CONTROL: &[u8] = b"overlay-dp/control/12";
-/// The ALPN name of the gossip protocol, in the same format.
-pub const GOSSIP: &[u8] = b"overlay-dp/gossip/12";
+/// The name of the control protocol.
+const CONTROL: &str = "control";
+/// The name of the gossip protocol.
+pub const GOSSIP: &str = "gossip";
 /// The name in a manager's certificate.
 const MANAGER_NAME: &str = "managers.overlay-dp";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,7 +114,7 @@ impl FakeManager {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_no_client_auth()
             .with_single_cert(identity.chain(), identity.private_key())?;
-        crypto.alpn_protocols = vec![CONTROL.to_vec()];
+        crypto.alpn_protocols = vec![alpn(CONTROL)];
         let config = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(crypto)?));
         let socket = ns.within(|| Ok(UdpSocket::bind((addr, CONTROL_PORT))?))?;
         let runtime = Runtime::new()?;
@@ -160,8 +161,8 @@ pub fn manager_names(id: &str) -> Vec<String> {
 /// the client as a member: the connection stays open, or the server sends something.
 pub fn is_welcome(ns: &Ns, to: (Ipv4Addr, u16), identity: Option<&Identity>) -> Result<bool> {
     let socket = ns.within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-    let alpn = if to.1 == GOSSIP_PORT { GOSSIP } else { CONTROL };
-    let config = client_config(alpn, identity)?;
+    let protocol = if to.1 == GOSSIP_PORT { GOSSIP } else { CONTROL };
+    let config = client_config(protocol, identity)?;
     Runtime::new()?.block_on(async {
         let quic = Arc::new(quinn::TokioRuntime);
         let endpoint = Endpoint::new(EndpointConfig::default(), None, socket, quic)?;
@@ -181,7 +182,7 @@ pub fn is_welcome(ns: &Ns, to: (Ipv4Addr, u16), identity: Option<&Identity>) -> 
 }
 
 /// The configuration of a client with `identity`, or without a certificate, that trusts any server.
-pub fn client_config(alpn: &[u8], identity: Option<&Identity>) -> Result<ClientConfig> {
+pub fn client_config(protocol: &str, identity: Option<&Identity>) -> Result<ClientConfig> {
     let builder = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -192,9 +193,14 @@ pub fn client_config(alpn: &[u8], identity: Option<&Identity>) -> Result<ClientC
         }
         None => builder.with_no_client_auth(),
     };
-    crypto.alpn_protocols = vec![alpn.to_vec()];
+    crypto.alpn_protocols = vec![alpn(protocol)];
     let crypto = QuicClientConfig::try_from(crypto)?;
     Ok(ClientConfig::new(Arc::new(crypto)))
+}
+
+/// A protocol's ALPN name, in a format that agents speak.
+fn alpn(protocol: &str) -> Vec<u8> {
+    format!("overlay-dp/{protocol}/{}", Format::OLDEST_SPOKEN).into_bytes()
 }
 
 fn provider() -> Arc<CryptoProvider> {
