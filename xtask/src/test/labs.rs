@@ -11,7 +11,7 @@ use super::selection::{self, END_TO_END, ONE_PROCESS};
 use crate::process::{find_program, is_root, timed};
 use crate::{cargo_tools, dist, ebpf, engines, packages, previous};
 
-/// Unless its group says otherwise, a test that takes longer than this hangs.
+/// A test of `cargo xtask test` that takes longer than this hangs.
 pub const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The tests' environment variables.
@@ -24,8 +24,8 @@ pub struct Labs {
     pub tests: &'static [&'static str],
     /// How much of the machine each one takes.
     pub size: Size,
-    /// When a test is ended.
-    pub timeout: Duration,
+    /// When a test is ended, if not after [its own limit](selection::time_limit).
+    pub timeout: Option<Duration>,
     /// What they need beyond Debian's packages and the current engines.
     pub needs: &'static [Need],
     /// Their seeds and sizes. In a value, `{seed}` stands for the run's seed, and `{root}` for the repository.
@@ -70,7 +70,7 @@ impl Labs {
         Labs {
             tests,
             size: Size::Small,
-            timeout: TIMEOUT,
+            timeout: None,
             needs: &[],
             settings: &[],
         }
@@ -166,15 +166,18 @@ impl EndToEnd {
     pub fn jobs(&self, labs: &Labs, env: &[(&'static str, OsString)]) -> Vec<Job> {
         let mut jobs = Vec::new();
         for entry in labs.tests {
-            let job = || self.program.job(labs.timeout);
+            let job = |name| {
+                let timeout = labs.timeout.unwrap_or(selection::time_limit(name));
+                self.program.job(timeout)
+            };
             if *entry == ONE_PROCESS {
-                jobs.push(job().module(entry));
+                jobs.push(job(entry).module(entry));
                 continue;
             }
             let selected = self.names.iter().filter(|name| {
                 name == entry || selection::owns(entry, name) && !self.ignored.contains(name)
             });
-            jobs.extend(selected.map(|name| job().only(name).even_if_ignored()));
+            jobs.extend(selected.map(|name| job(name).only(name).even_if_ignored()));
         }
         // Tests with settings print their seeds and measurements.
         let finish = |job: Job| {

@@ -3,6 +3,8 @@
 //! Lists consist of entries. One that ends with `::` or `_` stands for the tests that begin with it, apart from
 //! those that a longer entry of CI or of a tier names.
 
+use std::time::Duration;
+
 use super::labs::{Labs, Size};
 use crate::tiers;
 
@@ -73,6 +75,30 @@ pub const EXTENDED: Labs = Labs {
     ])
 };
 
+/// The minutes after which the tests of an entry hang. The first row applies. For all others, it is five.
+const TIME_LIMITS: &[(&str, u64)] = &[
+    ("kernels::", 60),
+    ("docker::swarm::chaos::installed::losses::beside_", 45),
+    ("docker::swarm::generated::", 45),
+    ("docker::swarm::install::one_command_", 45),
+    ("docker::swarm::production::", 45),
+    ("docker::swarm::reference::", 45),
+    ("docker::swarm::stack::mesh::", 5),
+    ("docker::swarm::", 20),
+    (ONE_PROCESS, 10),
+    ("chaos::disasters_", 10),
+    ("cluster::kills::", 10),
+    ("firewall::predictions_agree_", 10),
+    ("options::", 10),
+    ("package::", 10),
+];
+
+/// When the test with this name is ended.
+pub fn time_limit(name: &str) -> Duration {
+    let row = TIME_LIMITS.iter().find(|(entry, _)| matches(entry, name));
+    Duration::from_mins(row.map_or(5, |(_, minutes)| *minutes))
+}
+
 /// Whether an entry stands for the test with this name, and no longer one does.
 pub fn owns(entry: &str, name: &str) -> bool {
     let is_closer = |other: &str| other.len() > entry.len() && matches(other, name);
@@ -81,7 +107,10 @@ pub fn owns(entry: &str, name: &str) -> bool {
 
 /// Describes an entry that stands for none of the tests with these names, or a test that nothing runs.
 pub fn find_mistake(names: &[String]) -> Option<String> {
-    let mut all = entries().chain(tiers::entries(tiers::EXPLORE));
+    let limited = TIME_LIMITS.iter().map(|(entry, _)| *entry);
+    let mut all = entries()
+        .chain(tiers::entries(tiers::EXPLORE))
+        .chain(limited);
     let stale = all.find(|entry| !names.iter().any(|name| matches(entry, name)));
     let is_orphan = |name: &&String| !entries().any(|entry| matches(entry, name));
     let orphan = names.iter().find(is_orphan);
@@ -119,7 +148,8 @@ mod tests {
     #[test]
     fn a_stale_entry_and_a_test_without_a_tier_are_found() {
         let all = entries().chain(tiers::entries(tiers::EXPLORE));
-        let mut names = Vec::from_iter(all.map(str::to_owned));
+        let limited = TIME_LIMITS.iter().map(|(entry, _)| *entry);
+        let mut names = Vec::from_iter(all.chain(limited).map(str::to_owned));
         assert_eq!(find_mistake(&names), None);
         names.push("new_module::lab".to_owned());
         assert!(
@@ -132,6 +162,14 @@ mod tests {
             find_mistake(&names).unwrap(),
             "there is no test 'egress::tcx'"
         );
+    }
+
+    #[test]
+    fn a_time_limit_belongs_to_the_test_and_not_to_its_tier() {
+        let minutes = |name| time_limit(name).as_secs() / 60;
+        assert_eq!(minutes("upgrade::a_small_lab"), 5);
+        assert_eq!(minutes("docker::swarm::install::a_swarm"), 20);
+        assert_eq!(minutes("docker::swarm::install::one_command_installs"), 45);
     }
 
     #[test]

@@ -92,11 +92,11 @@ const DOCKER: &[Step] = &[
     Tests(Labs {
         needs: &[Need::Optimized, Need::Tutorial],
         settings: &[("OVERLAY_DP_EVENTS", MAIN_EVENTS), ("OVERLAY_DP_RUNS", "1")],
-        ..swarms(&[LOSSES, TUTORIAL, QUICK_START])
+        ..large(&[LOSSES, TUTORIAL, QUICK_START])
     }),
 ];
 
-const SWARM: &[Step] = &[Tests(swarms(&[
+const SWARM: &[Step] = &[Tests(large(&[
     "docker::swarm::diagnosis::",
     REFERENCE,
     "docker::swarm::the_swarm_tutorial",
@@ -104,7 +104,7 @@ const SWARM: &[Step] = &[Tests(swarms(&[
     "docker::swarm::",
 ]))];
 
-const MIGRATION: &[Step] = &[Tests(swarms(&[
+const MIGRATION: &[Step] = &[Tests(large(&[
     STACKS,
     "docker::swarm::emergency::",
     "docker::swarm::generated::",
@@ -121,7 +121,7 @@ const KUBERNETES: &[Step] = &[
 const UPGRADE: &[Step] = &[
     Tests(Labs {
         needs: &[Need::Previous, Need::CargoDeb],
-        ..swarms(&[
+        ..large(&[
             "docker::swarm::install::one_command_",
             "docker::swarm::install::",
             "docker::swarm::ingress::",
@@ -142,10 +142,7 @@ const UPGRADE: &[Step] = &[
 ];
 
 const MACHINES: &[Step] = &[
-    Tests(Labs {
-        timeout: Duration::from_hours(1),
-        ..large(&["kernels::whole::", "kernels::"])
-    }),
+    Tests(large(&["kernels::whole::", "kernels::"])),
     Build("bench --no-run"),
     Task("machines plain"),
 ];
@@ -249,21 +246,13 @@ const fn whole(tests: &'static [&'static str]) -> Labs {
     }
 }
 
-/// Swarm itself takes minutes for a scenario.
-const fn swarms(tests: &'static [&'static str]) -> Labs {
-    Labs {
-        timeout: Duration::from_mins(45),
-        ..large(tests)
-    }
-}
-
 /// A hundred migrations, or all events beside Docker's driver, can take more than an hour on a busy machine.
 const fn search(
     tests: &'static [&'static str],
     settings: &'static [(&'static str, &'static str)],
 ) -> Labs {
     Labs {
-        timeout: Duration::from_hours(3),
+        timeout: Some(Duration::from_hours(3)),
         settings,
         ..whole(tests)
     }
