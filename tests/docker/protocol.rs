@@ -151,6 +151,24 @@ fn one_agent_answers_all_calls() {
     });
 }
 
+/// The agent waits a minute for such a Docker before it reports it. `verify` must not pass meanwhile.
+#[test]
+fn a_docker_that_hangs_from_the_start_fails_verify() {
+    test(BIN, one_host(), |lab| {
+        std::fs::create_dir_all(Dockerd::dir(lab, 1))?;
+        let socket = Dockerd::dir(lab, 1).join("docker.sock");
+        let _never_accepts = UnixListener::bind(&socket)?;
+        let (agent, _) = start(lab)?;
+        let verify = lab.host(1).overlay_any("verify")?;
+        ensure!(
+            !verify.status.success() && verify.stdout.contains("no response in time"),
+            "{verify:?}"
+        );
+        std::fs::remove_file(socket)?;
+        Ok(agent)
+    });
+}
+
 /// Nothing listens at the socket that the agent was given, and then a program that closes each connection.
 fn a_docker_out_of_reach_is_reported(lab: &Lab) -> Result<()> {
     let host = lab.host(1);

@@ -48,7 +48,11 @@ pub async fn follow_docker(
     let client = &observer.client;
     loop {
         let subscribed = subscribe(client).await;
-        observer.set_unreachable(subscribed.as_ref().err().filter(|_| is_needed()));
+        let failure = subscribed.as_ref().err();
+        let was_reported = observer.set_unreachable(failure.filter(|_| is_needed()));
+        if was_reported && failure.is_none() {
+            tracing::info!("Docker answers again");
+        }
         if let Ok(events) = subscribed {
             *observer.tasks_file.lock() = None;
             submit(Input::Connected(true));
@@ -78,18 +82,17 @@ async fn subscribe(client: &Client) -> Result<Events> {
 }
 
 impl Observer {
-    /// Records the result of an attempt to connect, and logs when it changes.
-    fn set_unreachable(&self, error: Option<&anyhow::Error>) {
+    /// Records the result of an attempt to connect, and logs the first failure. Returns whether the previous attempt
+    /// had failed.
+    fn set_unreachable(&self, error: Option<&anyhow::Error>) -> bool {
         let problem = error.map(|error| {
             format!("{error:#}: start Docker, correct --docker-socket, or use --docker-plugin off")
         });
         let mut unreachable = self.unreachable.lock();
-        match (&*unreachable, &problem) {
-            (None, Some(problem)) => tracing::warn!("{problem}"),
-            (Some(_), None) => tracing::info!("Docker answers again"),
-            _ => {}
+        if let (None, Some(problem)) = (&*unreachable, &problem) {
+            tracing::warn!("{problem}");
         }
-        *unreachable = problem;
+        std::mem::replace(&mut *unreachable, problem).is_some()
     }
 }
 
