@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use overlay_lab::{Cluster, Container, Lab, all_reach_each_other, test, wait_until};
 
 use crate::cluster::{BIN, HEALED, SOON, column, long_ping, nothing_lost, one_on_each, spec};
+
+/// How long an agent waits for a manager that is alive, but doesn't answer it.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[test]
 fn managers_fail() {
@@ -15,6 +18,7 @@ fn managers_fail() {
         let mut cluster = Cluster::start(lab, 3, "")?;
         let containers = one_on_each(lab, &cluster)?;
         ensure!(cluster.managers(4)? == [1, 2, 3]);
+        a_host_without_a_path_to_the_leader_names_it(lab, &cluster)?;
         let first = a_lost_minority_is_unnoticed(lab, &mut cluster, &containers)?;
         let second = without_quorum_what_runs_goes_on(lab, &mut cluster, &containers)?;
         for number in [first, second] {
@@ -26,6 +30,24 @@ fn managers_fail() {
         lab.verify_clean(HEALED)?;
         all_at_once(lab, &mut cluster, &containers)
     });
+}
+
+fn a_host_without_a_path_to_the_leader_names_it(lab: &Lab, cluster: &Cluster) -> Result<()> {
+    let leader = cluster.leader(4)?;
+    // After a change, the host asks the leader first.
+    lab.host(4).overlay("network create connected")?;
+    lab.partition(&[4], &[leader])?;
+    let follows = format!("follows host{leader}");
+    lab.host(4)
+        .overlay_fails("network create cut-off", &[&follows])?;
+    // Gossip still reports the leader as alive, but queries no longer wait for it.
+    let began = Instant::now();
+    lab.host(4)
+        .overlay_fails("network inspect cut-off", &["no network 'cut-off'"])?;
+    ensure!(began.elapsed() < HANDSHAKE_TIMEOUT, "{:?}", began.elapsed());
+    lab.heal()?;
+    cluster.wait_settled(HEALED)?;
+    lab.verify_clean(HEALED)
 }
 
 /// The leader dies. Returns its number.

@@ -60,6 +60,8 @@ pub struct ControlClient {
     pub server: Arc<ControlServer>,
     /// The manager that last carried out what only the leader can, if one is known.
     pub last_leader: Mutex<Option<HostId>>,
+    /// The managers that didn't answer the last request. Gossip still reports one as alive if others reach it.
+    pub silent: Mutex<BTreeSet<HostId>>,
     /// How many more responses to drop.
     #[cfg(test)]
     pub lost: Mutex<usize>,
@@ -138,11 +140,22 @@ impl ControlClient {
                 // A manager can be named as the leader before it is ready to lead, so the same one may be
                 // tried more than once.
                 let mut hints = 0;
+                // Each follower names the leader again, and each wait for it can outlast the deadline.
+                let mut failed = BTreeSet::new();
                 while let Some((id, addr)) = next(&mut hint, &mut hints, &mut others) {
+                    if failed.contains(&id) {
+                        continue;
+                    }
                     if self.events.is_expelled() {
                         return Err(Error::Expelled);
                     }
                     let response = self.attempt(id, addr, &envelope).await;
+                    if response.is_err() {
+                        failed.insert(id);
+                        self.silent.lock().insert(id);
+                    } else {
+                        self.silent.lock().remove(&id);
+                    }
                     if let Ok(Response::NotLeader(_) | Response::NoQuorum | Response::Unknown) =
                         response
                     {
@@ -223,13 +236,16 @@ impl ControlClient {
     }
 
     /// The managers in the order to try them: this host if it is one, the last known leader if it is
-    /// alive, others that are alive, the rest.
+    /// alive, others that are alive, the rest. One that is silent doesn't count as alive.
     fn managers_in_order(&self) -> Vec<Host> {
         let mut managers: Vec<Host> = self
             .replica
             .state(|state| state.managers().cloned().collect());
         let good = *self.last_leader.lock();
-        let (live, own) = (self.members.live(), self.raft.get().is_some());
+        let live = self.members.live();
+        let mut silent = self.silent.lock();
+        silent.retain(|id| managers.iter().any(|host| host.id == *id));
+        let (live, own) = (&live - &silent, self.raft.get().is_some());
         managers.retain(|host| own || host.id != self.me);
         managers.sort_by_key(|host| {
             let (mine, alive) = (host.id == self.me, live.contains(&host.id));

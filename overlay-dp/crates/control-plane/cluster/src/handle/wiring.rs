@@ -80,6 +80,7 @@ impl Parts {
             connector: self.connector.clone(),
             server: server.clone(),
             last_leader: None.into(),
+            silent: Default::default(),
             #[cfg(test)]
             lost: 0.into(),
         })
