@@ -179,7 +179,12 @@ pub fn binary(build: Build) -> Result<PathBuf> {
         ],
         Build::Release => &["--locked", "--package=overlay-dp", "--release"],
     };
-    run(cargo().arg("build").args(arguments))?;
+    // The tiers run their tasks with CI=true, with which cargo builds nothing incrementally. The other setting
+    // would compile the optimized agent once more.
+    run(cargo()
+        .env("CARGO_INCREMENTAL", "0")
+        .arg("build")
+        .args(arguments))?;
     Ok(target_dir().join(build.dir()).join("overlay-dp"))
 }
 
