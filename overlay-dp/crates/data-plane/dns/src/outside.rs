@@ -3,11 +3,12 @@
 //! They come through Docker's resolver, which also has names of its own. Those may change at any time, so a response
 //! is not repeated if it could be about one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, ResponseCode};
-use hickory_proto::rr::{RData, Record};
+use hickory_proto::rr::{RData, Record, RecordType};
 
 use crate::answer::Random;
 use crate::question::LIMIT;
@@ -32,24 +33,73 @@ pub struct Moment {
 /// One client's responses, with the moments of their queries. The key is the whole query except for its id, so
 /// a response has the right flags, options and size.
 #[derive(Debug, Default)]
-pub struct OutsideAnswers(HashMap<Vec<u8>, (Vec<u8>, Moment)>);
+pub struct OutsideAnswers(HashMap<Vec<u8>, Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    response: Vec<u8>,
+    sent: Moment,
+    reorderings: Reorderings,
+}
+
+/// Whether each of the last responses had its predecessor's addresses in another order, latest first.
+///
+/// Many clients take the first address. Some resolvers therefore list the best one first, and others rotate them.
+/// One comparison doesn't tell which: a preference may change, and a random order may recur.
+#[derive(Clone, Copy, Debug, Default)]
+struct Reorderings([Option<bool>; 3]);
+
+impl Reorderings {
+    /// Adds the comparison of two responses. It starts over if they have different addresses.
+    fn compare(self, earlier: &[u8], later: &[u8]) -> Reorderings {
+        let [earlier, later] = [earlier, later].map(|response| {
+            Message::from_vec(response).map_or(Vec::new(), |message| addresses(&message))
+        });
+        if BTreeSet::from_iter(&earlier) != BTreeSet::from_iter(&later) {
+            return Reorderings::default();
+        }
+        let [last, previous, _] = self.0;
+        Reorderings([Some(earlier != later), last, previous])
+    }
+
+    /// Whether the resolver rotates the addresses, or `None` if that isn't clear yet.
+    fn is_rotated(self) -> Option<bool> {
+        match self.0.iter().filter(|seen| **seen == Some(true)).count() {
+            0 if !self.0.contains(&None) => Some(false),
+            0 | 1 => None,
+            _ => Some(true),
+        }
+    }
+}
 
 impl OutsideAnswers {
     /// Keeps the response to a UDP query that was sent at `sent`. It is only parsed when the query is repeated.
     pub fn record(&mut self, query: &[u8], response: &[u8], sent: Moment) {
         let is_small = query.len() + response.len() <= LIMIT.into();
         if let Some(key) = query.get(ID_LEN..).filter(|_| is_small) {
+            let earlier = self.0.remove(key);
+            let compare = |earlier: Entry| earlier.reorderings.compare(&earlier.response, response);
             if self.0.len() >= CAPACITY {
                 self.0.clear();
             }
-            self.0.insert(key.to_vec(), (response.to_vec(), sent));
+            let entry = Entry {
+                response: response.to_vec(),
+                sent,
+                reorderings: earlier.map(compare).unwrap_or_default(),
+            };
+            self.0.insert(key.to_vec(), entry);
         }
     }
 
-    /// Repeats the response to an earlier query, with what is left of its TTLs. `seed` is random, and orders the addresses.
+    /// Repeats the response to an earlier query, with what is left of its TTLs. `seed` is random, and orders
+    /// the addresses if their resolver rotates them.
     pub fn respond(&self, query: &[u8], now: Moment, seed: u64) -> Option<Vec<u8>> {
         let (id, key) = query.split_first_chunk::<ID_LEN>()?;
-        let (original, sent) = self.0.get(key)?;
+        let Entry {
+            response: original,
+            sent,
+            reorderings,
+        } = self.0.get(key)?;
         let age = now.time - sent.time;
         if age >= MAX_AGE || now.serial != sent.serial {
             return None;
@@ -66,22 +116,33 @@ impl OutsideAnswers {
             record.ttl = lifetime(record).checked_sub(age)?;
         }
         message.metadata.id = u16::from_be_bytes(*id);
-        // Many clients take the first address, and rely on their resolver to rotate them.
-        for addresses in message
-            .answers
-            .chunk_by_mut(|one, next| one.record_type().is_ip_addr() && one.name == next.name)
-        {
-            Random(seed).shuffle(addresses);
+        if addresses(&message).len() > 1 && reorderings.is_rotated()? {
+            let is_same_set = |one: &Record, next: &Record| {
+                one.record_type().is_ip_addr() && one.name == next.name
+            };
+            for set in message.answers.chunk_by_mut(is_same_set) {
+                Random(seed).shuffle(set);
+            }
         }
         let fits = |response: &Vec<u8>| response.len() <= original.len().max(512);
         message.to_vec().ok().filter(fits)
     }
 }
 
+fn addresses(message: &Message) -> Vec<IpAddr> {
+    let answers = message.answers.iter();
+    answers.filter_map(|record| record.data.ip_addr()).collect()
+}
+
 /// Whether a response says that an outside name exists. A container may get a missing name next, or one with a
 /// single label, such as the top-level domain `app`.
 fn is_from_outside(message: &Message) -> bool {
     let is_soa = |record: &Record| matches!(record.data, RData::SOA(_));
+    // A CNAME alone is a negative answer, which only an SOA record gives a lifetime (RFC 2308 sections 2.2 and 5).
+    let is_requested = |record: &Record| {
+        let mut types = message.queries.iter().map(|query| query.query_type());
+        types.any(|requested| [record.record_type(), RecordType::ANY].contains(&requested))
+    };
     message.metadata.response_code == ResponseCode::NoError
         && !message.metadata.truncation
         && message
@@ -92,7 +153,7 @@ fn is_from_outside(message: &Message) -> bool {
             .answers
             .iter()
             .all(|record| record.ttl != DOCKERS_TTL)
-        && (!message.answers.is_empty() || message.authorities.iter().any(is_soa))
+        && (message.answers.iter().any(is_requested) || message.authorities.iter().any(is_soa))
 }
 
 /// How long a record counts, in seconds (RFC 2308 section 5, RFC 2181 section 8).
@@ -106,12 +167,9 @@ fn lifetime(record: &Record) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-    use std::net::IpAddr;
-
     use hickory_proto::op::Query;
-    use hickory_proto::rr::rdata::SOA;
-    use hickory_proto::rr::{Name, RecordType};
+    use hickory_proto::rr::Name;
+    use hickory_proto::rr::rdata::{CNAME, SOA};
 
     use super::*;
 
@@ -136,7 +194,9 @@ mod tests {
     fn repeated(response: &Message, millis: u64, seed: u64) -> Option<Message> {
         let (mut answers, time) = (OutsideAnswers::default(), Instant::now());
         let mut now = Moment { time, serial: 1 };
-        answers.record(b"\0\x01query", &response.to_vec().unwrap(), now);
+        for _ in 0..4 {
+            answers.record(b"\0\x01query", &response.to_vec().unwrap(), now);
+        }
         now.time += Duration::from_millis(millis);
         let changed = Moment { serial: 2, ..now };
         assert_eq!(answers.respond(b"\0\x01query", changed, seed), None);
@@ -185,13 +245,57 @@ mod tests {
     }
 
     #[test]
-    fn each_address_comes_first_in_turn() {
-        let message = response("a.test.", &[60; 3]);
+    fn a_cname_without_an_address_needs_an_soa_record() {
+        let mut message = response("a.test.", &[]);
+        let [name, target] = ["a.test.", "b.test."].map(|name| Name::from_ascii(name).unwrap());
+        message.add_answer(Record::from_rdata(name, 60, RData::CNAME(CNAME(target))));
+        assert!(repeated(&message, 4_999, 0).is_some());
+        assert_eq!(repeated(&message, 5_000, 0), None);
+        message.authorities.clear();
+        assert_eq!(repeated(&message, 0, 0), None);
+        message.add_answers(response("b.test.", &[60]).answers);
+        assert!(repeated(&message, 0, 0).is_some());
+    }
+
+    /// The hosts that come first in repeated responses, after the resolver has listed these.
+    fn first_hosts(lists: &[&[u8]]) -> Vec<u8> {
+        let (mut answers, time) = (OutsideAnswers::default(), Instant::now());
+        let now = Moment { time, serial: 1 };
+        for hosts in lists {
+            let mut message = response("a.test.", &[60; 3]);
+            let records = hosts
+                .iter()
+                .map(|host| &message.answers[usize::from(host - 1)]);
+            message.answers = records.cloned().collect();
+            answers.record(b"\0\x01query", &message.to_vec().unwrap(), now);
+        }
         let first = |seed| {
-            repeated(&message, 0, seed).unwrap().answers[0]
-                .data
-                .ip_addr()
+            let message = Message::from_vec(&answers.respond(b"\0\x01query", now, seed)?).unwrap();
+            match addresses(&message)[0] {
+                IpAddr::V4(ip) => Some(ip.octets()[3]),
+                IpAddr::V6(ip) => panic!("{ip}"),
+            }
         };
-        assert_eq!(BTreeSet::from_iter((0..30).map(first)).len(), 3);
+        Vec::from_iter(BTreeSet::from_iter((0..30).filter_map(first)))
+    }
+
+    #[test]
+    fn addresses_keep_their_order_unless_the_resolver_rotates_them() {
+        let (near, far): (&[u8], &[u8]) = (&[1, 2], &[2, 1]);
+        let cases: [(&[&[u8]], &[u8]); 8] = [
+            (&[&[1]], &[1]),
+            (&[near; 3], &[]),
+            (&[near; 4], &[1]),
+            (&[near, far, near], &[1, 2]),
+            // A preference that changes once is no rotation.
+            (&[near, near, near, near, far], &[]),
+            (&[near, far, far, far, far], &[2]),
+            // Neither is a rotation that has ended.
+            (&[near, far, near, near, near, near], &[1]),
+            (&[near, far, near, &[1, 3]], &[]),
+        ];
+        for (lists, expected) in cases {
+            assert_eq!(first_hosts(lists), expected, "{lists:?}");
+        }
     }
 }
