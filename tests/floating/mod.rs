@@ -26,6 +26,17 @@ fn who_announces_a_floating_address_has_it() {
     test(BIN, LabSpec::default(), |lab| {
         let subnets = "--subnet 10.0.0.0/24 --subnet fd00:7::/64";
         let mut overlay = Overlay::start_network(lab, &["", ""], subnets)?;
+        // Hosts answer for a former VIP, but must leave that to the holder once it is a floating address.
+        let service = format!("service create former --network uber-net --ip {FLOATING}");
+        lab.host(1).overlay(&service)?;
+        for client in &overlay.containers {
+            wait_until("the VIP answers", LATER, || {
+                let vip = FLOATING.parse().map_err(Into::into);
+                let answered = vip.and_then(|vip| ping(&client.ns, vip, 1, 56, false));
+                answered.is_ok_and(|stats| stats.lost() == 0)
+            })?;
+        }
+        lab.host(1).overlay("service rm former")?;
         let [lb1, lb2, lb3] = [(1, "lb1"), (2, "lb2"), (1, "lb3")].map(|(host, name)| {
             let options =
                 format!("--network uber-net --allow-ip {FLOATING} --allow-ip {FLOATING6}");

@@ -319,6 +319,12 @@ impl ClusterState {
         all.filter_map(move |(offset, hosts)| Some((*offset, *hosts.get(&host)?)))
     }
 
+    /// The offsets of all hosts' floating addresses in a network, in ascending order.
+    pub fn floating_offsets(&self, vni: Vni) -> impl Iterator<Item = u32> {
+        let pool = self.pools.get(&vni).into_iter();
+        pool.flat_map(|pool| pool.floating().keys().copied())
+    }
+
     /// Whether an offset is that of a floating address.
     pub fn is_floating(&self, vni: Vni, offset: u32) -> bool {
         let pool = self.pools.get(&vni);

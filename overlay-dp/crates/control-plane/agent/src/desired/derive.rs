@@ -404,3 +404,10 @@ pub fn policies(state: &ClusterState, vni: Vni) -> Option<NetPolicies> {
     };
     (!all.is_empty()).then_some(all)
 }
+
+/// The floating addresses of a network, in both families, if it has any.
+pub fn floating(state: &ClusterState, vni: Vni) -> Option<Vec<IpAddr>> {
+    let (network, offsets) = (state.network(vni)?, state.floating_offsets(vni));
+    let ips = Vec::from_iter(offsets.flat_map(|offset| network.address_at(offset)));
+    (!ips.is_empty()).then_some(ips)
+}

@@ -12,6 +12,7 @@ mod swarm;
 pub mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use overlay_core::cluster_state::{Change, StateUpdate};
 use overlay_core::model::Vni;
@@ -38,6 +39,8 @@ pub struct Desired {
     pub swarm_vips: BTreeMap<Vni, SwarmVips>,
     /// The ports of Swarm's tasks, in the networks that have any and a router here.
     pub task_ports: BTreeMap<Vni, TaskPorts>,
+    /// The floating addresses of all hosts, in the networks that have any.
+    pub floating: BTreeMap<Vni, Vec<IpAddr>>,
 }
 
 /// An input that has changed.
@@ -51,6 +54,8 @@ pub enum Trigger {
     Network(Vni),
     /// The addresses that hosts have leased in a network.
     Leases(Vni),
+    /// The floating addresses of a network.
+    Floating(Vni),
     /// The definition of the service with this name.
     Service(String),
     /// The policy with this name.
@@ -90,6 +95,8 @@ pub struct Deltas {
     pub swarm_vips: Vec<Delta<Vni, SwarmVips>>,
     /// See [`Desired::task_ports`].
     pub task_ports: Vec<Delta<Vni, TaskPorts>>,
+    /// See [`Desired::floating`].
+    pub floating: Vec<Delta<Vni, Vec<IpAddr>>>,
 }
 
 /// The keys of the objects that must be recomputed.
@@ -101,6 +108,7 @@ struct Stale {
     routers: BTreeSet<Vni>,
     policies: BTreeSet<Vni>,
     swarm_vips: BTreeSet<Vni>,
+    floating: BTreeSet<Vni>,
 }
 
 impl Trigger {
@@ -121,6 +129,7 @@ impl Trigger {
             Change::Granted { vni, .. } | Change::Returned { vni, .. } => {
                 Some(Trigger::Leases(*vni))
             }
+            Change::Floating { vni, .. } => Some(Trigger::Floating(*vni)),
             Change::HostSet(_)
             | Change::HostGone(_)
             | Change::NatTraversal(..)
@@ -131,8 +140,7 @@ impl Trigger {
             | Change::MacReleased { .. }
             | Change::WantedSet { .. }
             | Change::WantedGone { .. }
-            | Change::Waiting(..)
-            | Change::Floating { .. } => None,
+            | Change::Waiting(..) => None,
         };
         match update {
             StateUpdate::Nothing => Vec::new(),
@@ -161,6 +169,9 @@ impl Desired {
             swarm_vips: recompute(&mut self.swarm_vips, stale.swarm_vips, |key| {
                 swarm::vips(inputs.state, *key, || (inputs.swarm_vips)(*key))
             }),
+            floating: recompute(&mut self.floating, stale.floating, |key| {
+                derive::floating(inputs.state, *key)
+            }),
         }
     }
 
@@ -188,6 +199,7 @@ impl Desired {
                     stale.routers.insert(*vni);
                     stale.policies.insert(*vni);
                     stale.swarm_vips.insert(*vni);
+                    stale.floating.insert(*vni);
                     let containers = local.find(&Lookup::Containers(*vni));
                     stale.ports.extend(containers.flat_map(siblings));
                     stale.services.extend(services_of(*vni));
@@ -196,6 +208,7 @@ impl Desired {
                     stale.ports.extend(labelled.map(ContainerPort::ifindex));
                 }
                 Trigger::Leases(vni) => stale.swarm_vips.extend([vni]),
+                Trigger::Floating(vni) => stale.floating.extend([vni]),
                 Trigger::Service(name) => {
                     stale.services.insert(name.clone());
                     let (before, now) = (self.services.get(name), state.service(name));
@@ -278,14 +291,16 @@ impl Desired {
         let networks = state.networks().map(|network| network.vni);
         let networks = networks.chain(local.networks());
         let known = self.routers.keys().chain(self.policies.keys());
-        let known = known.chain(self.swarm_vips.keys()).copied();
+        let known = known.chain(self.swarm_vips.keys());
+        let known = known.chain(self.floating.keys()).copied();
         let networks: BTreeSet<Vni> = networks.chain(known).collect();
         Stale {
             ports: ports.chain(self.ports.keys().copied()).collect(),
             services: services.chain(self.services.keys()).cloned().collect(),
             routers: networks.clone(),
             policies: networks.clone(),
-            swarm_vips: networks,
+            swarm_vips: networks.clone(),
+            floating: networks,
         }
     }
 }

@@ -363,6 +363,10 @@ async fn apply(deltas: &Deltas, parts: &mut Components) {
     for delta in &deltas.swarm_vips {
         parts.services.on_swarm_vips(delta, &parts.datapath);
     }
+    for delta in &deltas.floating {
+        let ips = delta.after.as_deref().unwrap_or_default();
+        parts.datapath.set_floating(delta.key, ips);
+    }
     for delta in &deltas.task_ports {
         parts.egress.on_task_ports(delta);
     }

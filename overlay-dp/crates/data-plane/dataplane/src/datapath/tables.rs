@@ -52,6 +52,11 @@ impl Datapath {
         self.tables.write().network_remove(vni);
     }
 
+    /// See [`Tables::floating_set`].
+    pub fn set_floating(&self, vni: Vni, ips: &[IpAddr]) {
+        self.tables.write().floating_set(vni, ips);
+    }
+
     /// Sets the containers' MTU on unencrypted networks, in bytes.
     pub fn set_inner_mtu(&self, mtu: u32) {
         self.tables.write().set_mtu(mtu);

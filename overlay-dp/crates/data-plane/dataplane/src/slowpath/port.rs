@@ -184,7 +184,7 @@ impl<'a> FromPort<'a> {
     }
 
     /// Answers a request for the address of a task or VIP that is gone, so that the sender's connection can be
-    /// refused. The request is still flooded, because a container may have that address as a floating one.
+    /// refused. The request is still flooded, because a container may just have got that address.
     fn answer_for_ended(&self, sink: &mut Sink<'_, impl Output>) -> Result<(), DropReason> {
         let asked = self.view.asked.filter(|_| self.is_resolving());
         match asked.and_then(|asked| self.tables.former_owner(asked.vni(), &asked.ip())) {

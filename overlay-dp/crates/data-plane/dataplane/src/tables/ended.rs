@@ -1,13 +1,13 @@
 //! The addresses that tasks and VIPs have left behind. Proxies and DNS caches keep them for a while, so the slow
 //! path refuses connections to them instead of leaving clients to time out.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use overlay_common::wire::{Ip16, Mac, ip16};
 use overlay_core::model::{MacAddr, Vni};
 
-use super::Tables;
+use super::{Tables, net_or_new};
 use crate::clock::now_ms;
 
 /// How many addresses a network remembers.
@@ -33,6 +33,8 @@ pub(super) struct Ended {
     /// Oldest first. The address may have another record by now.
     order: VecDeque<(Ip16, Former)>,
     last_loss_ms: Option<u32>,
+    /// The floating addresses of all hosts. They belong to no endpoint, so only their holder can answer for them.
+    pub floating: BTreeSet<Ip16>,
 }
 
 impl Ended {
@@ -62,12 +64,19 @@ impl Ended {
 }
 
 impl Tables {
+    /// Sets the addresses that containers on any host may have as floating ones.
+    pub fn floating_set(&mut self, vni: Vni, ips: &[IpAddr]) {
+        let net = net_or_new(&mut self.nets, vni, &self.local);
+        net.ended.floating = ips.iter().copied().map(ip16).collect();
+        self.forget_net_if_empty(vni);
+    }
+
     /// The task or VIP that has had an address until recently, unless somebody else may have it now.
     pub(crate) fn former_owner(&self, vni: u32, ip: &Ip16) -> Option<Former> {
         let net = self.nets.get(&vni)?;
         let former = *net.ended.owners.get(ip)?;
         // A machine behind a static VTEP only shows itself when it is asked for.
-        let is_free = net.statics.is_empty();
+        let is_free = net.statics.is_empty() && !net.ended.floating.contains(ip);
         (is_free && now_ms().wrapping_sub(former.ended_ms) < LIFETIME_MS).then_some(former)
     }
 

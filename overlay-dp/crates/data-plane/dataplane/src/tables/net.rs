@@ -95,6 +95,7 @@ impl Net {
             && self.services.is_empty()
             && self.groups.is_empty()
             && self.policies.is_empty()
+            && self.ended.floating.is_empty()
     }
 
     pub fn fdb_key(&self, mac: MacAddr) -> FdbKey {
