@@ -1,5 +1,6 @@
 //! What a user asks of a service. Durations are in nanoseconds.
 
+use std::path::Path;
 use std::time::Duration;
 
 use crate::object::{Labels, Named, objects};
@@ -362,9 +363,14 @@ impl Mount {
 
     /// Whether the container may store data there.
     pub fn stores_data(&self) -> bool {
+        self.has_data() && !self.read_only
+    }
+
+    /// Whether it may have files that another node lacks. Docker creates a missing volume empty, also a read-only one.
+    pub fn has_data(&self) -> bool {
         matches!(&*self.kind, "volume" | "bind" | "")
-            && !self.read_only
             && !self.source.ends_with(".sock")
+            && !(self.read_only && is_system_path(Path::new(&self.source)))
     }
 
     /// Whether each task gets a new volume.
@@ -389,6 +395,19 @@ pub fn is_network_file_system(kind: &str) -> bool {
     KINDS
         .split(' ')
         .any(|known| known == kind.trim_start_matches("fuse."))
+}
+
+/// Whether each node has its own contents at this path, which tasks read to learn about the node that they run on.
+fn is_system_path(path: &Path) -> bool {
+    /// Users keep their own files below these.
+    const PATHS: &str = "/ /etc /etc/group /etc/hostname /etc/hosts /etc/localtime /etc/machine-id /etc/os-release \
+                         /etc/passwd /etc/resolv.conf /etc/ssl/certs /etc/timezone /run /usr /var/lib/docker \
+                         /var/log /var/run";
+    const TREES: &str = "/bin /dev /etc/ssl/certs/ca-certificates.crt /lib /lib64 /proc /run/dbus /run/systemd \
+                         /run/udev /sbin /sys /usr/bin /usr/lib /usr/sbin /usr/share/ca-certificates \
+                         /usr/share/zoneinfo /var/lib/docker/containers /var/log/journal /var/run/dbus";
+    PATHS.split(' ').any(|system| path == Path::new(system))
+        || TREES.split(' ').any(|tree| path.starts_with(tree))
 }
 
 fn duration(nanoseconds: i64) -> Duration {

@@ -56,7 +56,7 @@ async fn data_risks(client: &Client, node_id: &str) -> Result<Vec<String>> {
         // A global task has its node's id in its name, and stays there.
         if let Some(mut task) = client.container(&listed.id).await?
             && !task.name.contains(node_id)
-            && task.host_config.mounts.iter().any(Mount::stores_data)
+            && task.host_config.mounts.iter().any(Mount::has_data)
         {
             services.extend(task.config.labels.remove(SERVICE_NAME_LABEL));
         }

@@ -40,10 +40,11 @@ impl Workload {
         self.mounts().filter(|mount| mount.stores_data())
     }
 
-    /// Those of them that the next task only finds again on the same node.
+    /// The mounts whose files the next task only finds again on the same node, whether or not it may write them.
     pub fn local_mounts(&self) -> impl Iterator<Item = &Mount> {
-        self.data_mounts().filter(|mount| {
-            !mount.is_per_task()
+        self.mounts().filter(|mount| {
+            mount.has_data()
+                && !mount.is_per_task()
                 && !mount.is_remote()
                 && !self.survey.remote_mounts.contains(&mount.target)
         })
@@ -73,6 +74,13 @@ impl Workload {
     /// Whether another node would lack the data or the image of a task.
     pub(super) fn needs_its_nodes(&self) -> bool {
         (self.local_mounts().next().is_some() || self.survey.is_image_local) && !self.has_finished()
+    }
+
+    /// Whether its tasks only read their local data, and already do so on each of these nodes.
+    pub(super) fn reads_its_data_on_all(&self, nodes: &[&Node]) -> bool {
+        let is_shared = |mount: &Mount| mount.read_only && !mount.source.contains(".Task.Slot");
+        let has_task = |node: &&Node| self.running_tasks().any(|task| task.node_id == node.id);
+        self.local_mounts().all(is_shared) && nodes.iter().all(has_task)
     }
 
     /// Where the next tasks must run. Those of a global service stay on their nodes anyway.

@@ -85,7 +85,10 @@ impl Workload {
     /// Says how to pin the service, if Swarm could start a task on a node without its data or image.
     pub(super) fn describe_missing_pin(&self, nodes: &[Node]) -> Option<String> {
         let DataLocation { homes, is_guess } = self.data_location(nodes);
-        if self.is_pinned(nodes) || homes.is_empty() && !is_guess {
+        if self.is_pinned(nodes)
+            || homes.is_empty() && !is_guess
+            || self.reads_its_data_on_all(&self.candidates(nodes))
+        {
             return None;
         }
         let mut counts = BTreeMap::<_, usize>::new();

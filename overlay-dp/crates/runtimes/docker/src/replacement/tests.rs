@@ -138,6 +138,37 @@ fn a_hostname_that_two_nodes_have_pins_nothing() {
     );
 }
 
+fn read_only(kind: &str, source: &str) -> serde_json::Value {
+    json!({"Type": kind, "Source": source, "ReadOnly": true})
+}
+
+#[test]
+fn read_only_data_needs_no_pin_if_all_nodes_already_serve_it() {
+    for (homes, mount, needs_pin) in [
+        (&["a", "b", "c"][..], read_only("volume", "pages"), false),
+        (&["a", "a", "b"], read_only("volume", "pages"), true),
+        (
+            &["a", "b", "c"],
+            read_only("volume", "part-{{.Task.Slot}}"),
+            true,
+        ),
+        (
+            &["a", "b", "c"],
+            json!({"Type": "volume", "Source": "rows"}),
+            true,
+        ),
+    ] {
+        let mut site = store(homes);
+        site.service.spec.task_template.container_spec.mounts =
+            vec![from_value(mount.clone()).unwrap()];
+        assert_eq!(
+            site.missing_pin(&nodes()).is_some(),
+            needs_pin,
+            "{homes:?} {mount}"
+        );
+    }
+}
+
 #[test]
 fn only_local_data_or_a_local_image_needs_a_pin() {
     let nfs = json!({"DriverConfig": {"Options": {"type": "nfs"}}});
@@ -147,10 +178,15 @@ fn only_local_data_or_a_local_image_needs_a_pin() {
             json!({"Type": "volume", "Source": "rows-{{.Task.Slot}}"}),
             true,
         ),
-        (
-            json!({"Type": "bind", "Source": "/srv", "ReadOnly": true}),
-            false,
-        ),
+        (read_only("bind", "/srv"), true),
+        (read_only("volume", "pages"), true),
+        (read_only("bind", "/etc/nginx"), true),
+        (read_only("bind", "/var/lib/docker/volumes/pages"), true),
+        (read_only("bind", "/library"), true),
+        (read_only("bind", "/etc/localtime"), false),
+        (read_only("bind", "/sys/fs/cgroup"), false),
+        (read_only("bind", "/var/lib/docker/"), false),
+        (read_only("bind", "/run/docker.sock"), false),
         (json!({"Type": "bind", "Source": "/run/docker.sock"}), false),
         (
             json!({"Type": "bind", "Source": "/mnt/share", "Target": "/shared"}),
