@@ -194,7 +194,9 @@ mod tests {
     fn repeated(response: &Message, millis: u64, seed: u64) -> Option<Message> {
         let (mut answers, time) = (OutsideAnswers::default(), Instant::now());
         let mut now = Moment { time, serial: 1 };
-        for _ in 0..4 {
+        // Only the order of several addresses takes more than one response to learn.
+        let count = if addresses(response).len() > 1 { 4 } else { 1 };
+        for _ in 0..count {
             answers.record(b"\0\x01query", &response.to_vec().unwrap(), now);
         }
         now.time += Duration::from_millis(millis);
@@ -282,11 +284,12 @@ mod tests {
     #[test]
     fn addresses_keep_their_order_unless_the_resolver_rotates_them() {
         let (near, far): (&[u8], &[u8]) = (&[1, 2], &[2, 1]);
-        let cases: [(&[&[u8]], &[u8]); 8] = [
+        let cases: [(&[&[u8]], &[u8]); 9] = [
             (&[&[1]], &[1]),
             (&[near; 3], &[]),
             (&[near; 4], &[1]),
             (&[near, far, near], &[1, 2]),
+            (&[&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]], &[1, 2, 3]),
             // A preference that changes once is no rotation.
             (&[near, near, near, near, far], &[]),
             (&[near, far, far, far, far], &[2]),
