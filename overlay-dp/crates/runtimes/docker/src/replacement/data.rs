@@ -79,8 +79,12 @@ impl Workload {
     /// Whether its tasks only read their local data, and already do so on each of these nodes.
     pub(super) fn reads_its_data_on_all(&self, nodes: &[&Node]) -> bool {
         let is_shared = |mount: &Mount| mount.read_only && !mount.source.contains(".Task.Slot");
-        let has_task = |node: &&Node| self.running_tasks().any(|task| task.node_id == node.id);
-        self.local_mounts().all(is_shared) && nodes.iter().all(has_task)
+        self.local_mounts().all(is_shared) && nodes.iter().all(|node| self.runs_on(node))
+    }
+
+    /// Whether one of its tasks runs on a node.
+    pub(super) fn runs_on(&self, node: &Node) -> bool {
+        self.running_tasks().any(|task| task.node_id == node.id)
     }
 
     /// Where the next tasks must run. Those of a global service stay on their nodes anyway.

@@ -89,10 +89,9 @@ impl Workload {
             || self.needs_its_nodes()
             || self.candidates(nodes).is_empty()
             || self.spare_places(nodes).is_some_and(isize::is_negative);
-        let has_task = |node: &Node| self.running_tasks().any(|task| task.node_id == node.id);
         let node = nodes
             .iter()
-            .find(|node| is_tied && !node.is_active && has_task(node))?;
+            .find(|node| is_tied && !node.is_active && self.runs_on(node))?;
         Some(format!(
             "service '{}' must stay on {}, which takes no new tasks: run 'docker node update \
              --availability active {}'",
