@@ -20,6 +20,8 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 const CAPACITY: usize = 256;
 /// The length of a message's id, in bytes.
 const ID_LEN: usize = 2;
+/// Where a message's header has the number of its answers.
+const ANSWER_COUNT: std::ops::Range<usize> = 6..8;
 
 /// When a query is made.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +54,12 @@ struct Reorderings([Option<bool>; 3]);
 impl Reorderings {
     /// Adds the comparison of two responses. It starts over if they have different addresses.
     fn compare(self, earlier: &[u8], later: &[u8]) -> Reorderings {
+        // Fewer records have no order, and need no parsing.
+        if later.get(ANSWER_COUNT) < Some(&[0, 2]) {
+            return Reorderings::default();
+        }
         let [earlier, later] = [earlier, later].map(|response| {
-            Message::from_vec(response).map_or(Vec::new(), |message| addresses(&message))
+            Message::from_vec(response).map_or(Vec::new(), |message| addresses(&message).collect())
         });
         if BTreeSet::from_iter(&earlier) != BTreeSet::from_iter(&later) {
             return Reorderings::default();
@@ -116,7 +122,7 @@ impl OutsideAnswers {
             record.ttl = lifetime(record).checked_sub(age)?;
         }
         message.metadata.id = u16::from_be_bytes(*id);
-        if addresses(&message).len() > 1 && reorderings.is_rotated()? {
+        if addresses(&message).count() > 1 && reorderings.is_rotated()? {
             let is_same_set = |one: &Record, next: &Record| {
                 one.record_type().is_ip_addr() && one.name == next.name
             };
@@ -129,9 +135,9 @@ impl OutsideAnswers {
     }
 }
 
-fn addresses(message: &Message) -> Vec<IpAddr> {
+fn addresses(message: &Message) -> impl Iterator<Item = IpAddr> {
     let answers = message.answers.iter();
-    answers.filter_map(|record| record.data.ip_addr()).collect()
+    answers.filter_map(|record| record.data.ip_addr())
 }
 
 /// Whether a response says that an outside name exists. A container may get a missing name next, or one with a
@@ -195,7 +201,11 @@ mod tests {
         let (mut answers, time) = (OutsideAnswers::default(), Instant::now());
         let mut now = Moment { time, serial: 1 };
         // Only the order of several addresses takes more than one response to learn.
-        let count = if addresses(response).len() > 1 { 4 } else { 1 };
+        let count = if addresses(response).count() > 1 {
+            4
+        } else {
+            1
+        };
         for _ in 0..count {
             answers.record(b"\0\x01query", &response.to_vec().unwrap(), now);
         }
@@ -273,7 +283,7 @@ mod tests {
         }
         let first = |seed| {
             let message = Message::from_vec(&answers.respond(b"\0\x01query", now, seed)?).unwrap();
-            match addresses(&message)[0] {
+            match addresses(&message).next().unwrap() {
                 IpAddr::V4(ip) => Some(ip.octets()[3]),
                 IpAddr::V6(ip) => panic!("{ip}"),
             }
