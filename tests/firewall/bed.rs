@@ -114,6 +114,7 @@ pub fn switch(to: Publisher, has_proxy: bool) -> Switch {
     Switch {
         to,
         has_proxy,
+        release: (29, 8),
         outside: Outside {
             entrances: entrances.collect(),
             excluded,

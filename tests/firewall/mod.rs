@@ -202,8 +202,12 @@ fn check(
 fn compare(switch: &Switch, ingress: Ingress) -> Result<Vec<Change>> {
     let mut firewall = Firewall::read(bed::run)?;
     // The proxy's mappings must be found without Docker's version.
-    let are_expected = ingress == Ingress::Mappings;
-    let has_proxy = firewall.find_mappings(&switch.bridge.name, &bed::PORTS, are_expected)?;
+    let release = if ingress == Ingress::Mappings {
+        switch.release
+    } else {
+        (0, 0)
+    };
+    let has_proxy = firewall.find_mappings(&switch.bridge.name, &bed::PORTS, release)?;
     ensure!(has_proxy == switch.has_proxy, "the proxy is misjudged");
     firewall.assume_published(&switch.bridge.name, "ovr-+")?;
     Ok(firewall

@@ -6,7 +6,7 @@
 //!   predict | switch        the verdicts for one connection | the connections to compare
 //!   origin                  the groups of clients: other machines, containers, the host itself
 //!   walk                    the interpreter: follows a connection through all hooks and chains
-//!   accepts                 the rules that Docker and the agent add to iptables
+//!   accepts | mappings      the rules that Docker and the agent add | those of Docker 29.8 and later
 //!   read                    translates nftables, iptables and ipsets
 //!   rule | connection       the form that all rules are translated to | the input of a walk
 //!   logic                   conditions on unknown values
@@ -24,6 +24,7 @@ mod compare;
 mod connection;
 mod describe;
 mod logic;
+mod mappings;
 mod origin;
 mod place;
 mod port_rule;
@@ -42,6 +43,7 @@ pub use compare::{Change, Comparison, Doubt};
 pub use connection::{
     Connection, Endpoint, Entrance, Interface, Nat, Outside, Publisher, Route, Stage, priority,
 };
+pub use mappings::DockerRelease;
 pub use origin::{Bridge, Origin, OriginKind};
 pub use predict::Prediction;
 pub use read::{Firewall, Runner, is_legacy_loaded};

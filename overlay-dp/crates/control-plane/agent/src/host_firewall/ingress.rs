@@ -12,7 +12,7 @@ use overlay_core::model::{Ingress, Network, SubnetAlias};
 use overlay_core::shell;
 use overlay_netfilter::conntrack::{self, Filter};
 use overlay_netfilter::firewall::{
-    Bridge, Change, Doubt, Endpoint, OriginKind, Outside, Ports, Publisher, Switch,
+    Bridge, Change, DockerRelease, Doubt, Endpoint, OriginKind, Outside, Ports, Publisher, Switch,
 };
 use overlay_netfilter::nftables::{Family, Hook};
 use tokio::task::spawn_blocking;
@@ -30,8 +30,8 @@ pub struct Sandbox {
     pub bridge: String,
     /// Its address there.
     pub address: IpAddr,
-    /// Whether Docker's version publishes Swarm's ports as port mappings.
-    pub has_mappings: bool,
+    /// Docker's release.
+    pub release: DockerRelease,
 }
 
 /// Compares both paths of all these ports. `networks` are the cluster's, which may have a check's network.
@@ -47,7 +47,7 @@ pub async fn compare(
     let deadline = Instant::now() + timeout;
     with_firewall(move |firewall| {
         let all = Vec::from_iter(checks.iter().flat_map(ports));
-        let has_proxy = firewall.find_mappings(&sandbox.bridge, &all, sandbox.has_mappings)?;
+        let has_proxy = firewall.find_mappings(&sandbox.bridge, &all, sandbox.release)?;
         firewall.assume_published(&sandbox.bridge, &format!("{ROUTER_PREFIX}+"))?;
         let (outside, mut report) = (outside(Some(&sandbox.bridge))?, IngressReport::default());
         let mut bridges = bridges(&outside)?;
@@ -143,6 +143,7 @@ fn switch(
         bridge: planned(sandbox.bridge.clone()),
         sandbox: sandbox.address,
         has_proxy: false,
+        release: sandbox.release,
         router: planned(network.map_or(format!("{ROUTER_PREFIX}0"), |network| {
             router_ifname(network.vni)
         })),

@@ -3,11 +3,11 @@
 use std::io;
 use std::rc::Rc;
 
+use super::mappings;
 use super::read::listing::{self, Listing};
 use super::read::table::Table;
 use super::read::{Base, Firewall, OWNER_PREFIX, base_chains};
 use super::rule::{Field, Operand, Rule, Statement, Test, Verdict, state};
-use super::switch::Ports;
 use crate::nftables::{Family, Hook};
 use crate::socket::Socket;
 
@@ -18,10 +18,8 @@ pub const FORWARD: &str = "FORWARD";
 /// The chain that Docker leaves to its users.
 pub const USERS: &str = "DOCKER-USER";
 const INGRESS: &str = "DOCKER-INGRESS";
-/// The chain for containers' port mappings. Since Docker 29.8, Swarm's ports are such mappings too.
-const MAPPINGS: &str = "DOCKER";
 /// The chains in which Docker translates published ports, the one for Swarm first.
-pub const DOCKERS_NAT: [&str; 2] = [INGRESS, MAPPINGS];
+pub const DOCKERS_NAT: [&str; 3] = [INGRESS, mappings::IN_IPTABLES, mappings::IN_NFTABLES];
 /// The chains in which Docker confines internal networks, before and since version 29.
 const ISOLATION: [&str; 2] = ["DOCKER-ISOLATION-STAGE-1", "DOCKER-INTERNAL"];
 /// The kernel nests chains no deeper than this.
@@ -101,44 +99,6 @@ impl Base {
 }
 
 impl Firewall {
-    /// Prepares [`Firewall::assume_published`] for an ingress that consists of port mappings, if the rules map
-    /// one of `ports` to `bridge`. A service without tasks has no rules, so Docker's version may also say that
-    /// they `are_expected`. Returns true if `docker-proxy` takes the connections that aren't translated.
-    ///
-    /// # Errors
-    /// Fails if the rules can't be read, or don't show which connections the mappings take.
-    pub fn find_mappings(
-        &mut self,
-        bridge: &str,
-        ports: &[Ports],
-        are_expected: bool,
-    ) -> io::Result<bool> {
-        for base in self.bases.iter().filter(|base| base.is_nat) {
-            let table = &mut self.tables[base.table];
-            let (rules, all) = (table.rules(&base.name.chain)?, table.rules(MAPPINGS)?);
-            let mut texts = all.iter().filter_map(|rule| rule.name.text.as_deref());
-            let found = texts.find(|text| ports.iter().any(|ports| maps(text, *ports)));
-            if found.is_some_and(|text| are_expected && text.starts_with("-d ")) {
-                return Err(io::Error::other("Docker binds a port to one address"));
-            }
-            if (base.hook, base.family) == (Hook::Output, Some(Family::Ipv4))
-                && let Some(jump) = rules.iter().find(|rule| jumps_to(rule, MAPPINGS))
-                && (are_expected || found.is_some_and(|text| text.contains(bridge)))
-            {
-                self.has_mappings = true;
-                // Docker only translates connections to loopback addresses if it has no proxy.
-                let has_proxy = jump.name.text.iter().all(|text| text.contains("! -d 127."));
-                let others = has_proxy.then(|| format!("! -i {bridge} "));
-                let options = others.unwrap_or_default() + "-j DNAT";
-                return assume(table, MAPPINGS, all.len(), &options).map(|()| has_proxy);
-            }
-        }
-        if are_expected {
-            return Err(io::Error::other("Docker doesn't use iptables"));
-        }
-        Ok(false)
-    }
-
     /// Adds the rules that would exist if both Docker and the agent published all ports. `bridge` and
     /// `routers` match their interfaces, in the syntax of iptables. The kernel's rules don't change.
     ///
@@ -146,9 +106,10 @@ impl Firewall {
     /// Fails if the rules can't be read.
     pub fn assume_published(&mut self, bridge: &str, routers: &str) -> io::Result<()> {
         for base in self.bases.clone() {
-            if let Some(chain) = self.dockers_nat(&base)?.filter(|_| !self.has_mappings) {
+            if let Some(chain) = self.dockers_nat(&base)?.filter(|_| self.mappings.is_none()) {
                 assume_translation(&mut self.tables[base.table], &base.name.chain, chain)?;
             }
+            self.assume_accepted(&base, bridge)?;
             if !base.is_iptables_forward() {
                 continue;
             }
@@ -165,13 +126,8 @@ impl Firewall {
                     assume(table, FORWARD, index, &options)?;
                 }
             }
-            if self.has_mappings {
-                let [drop, accept] =
-                    ["DROP", "ACCEPT"].map(|to| format!("! -i {bridge} -o {bridge} -j {to}"));
-                let is_drop = |rule: &Rc<Rule>| rule.name.text.as_ref() == Some(&drop);
-                let index = table.rules(MAPPINGS)?.iter().position(is_drop);
-                assume(table, MAPPINGS, index.unwrap_or_default(), &accept)?;
-            } else if let Some((chain, index)) = dockers_place(table)? {
+            if let Some((chain, index)) = dockers_place(table)?.filter(|_| self.mappings.is_none())
+            {
                 for (side, direction) in [("-i", "REPLY"), ("-o", "ORIGINAL")] {
                     let options =
                         format!("{side} {bridge} -m conntrack --ctdir {direction} -j ACCEPT");
@@ -200,18 +156,18 @@ pub fn has_jump(rules: &[Rc<Rule>], chain: &str) -> bool {
     rules.iter().any(|rule| jumps_to(rule, chain))
 }
 
-fn jumps_to(rule: &Rule, chain: &str) -> bool {
+/// Whether a rule jumps to a chain, under any condition.
+pub(super) fn jumps_to(rule: &Rule, chain: &str) -> bool {
     matches!(rule.statements.last(), Some(Statement::Verdict(Verdict::Jump(to))) if to == chain)
 }
 
-/// Whether a rule leads one of these ports to a container's port with the same number.
-fn maps(rule: &str, ports: Ports) -> bool {
-    let port = rule.rsplit(':').next().and_then(|port| port.parse().ok());
-    port.filter(|port: &u16| port.wrapping_sub(ports.first) < ports.count)
-        .is_some_and(|port| rule.contains(&format!("{} --dport {port} ", ports.protocol())))
-}
-
-fn assume(table: &mut Table, chain: &str, index: usize, options: &str) -> io::Result<()> {
+/// Inserts an [assumed] rule.
+pub(super) fn assume(
+    table: &mut Table,
+    chain: &str,
+    index: usize,
+    options: &str,
+) -> io::Result<()> {
     table.insert(chain, index, assumed(chain, options))
 }
 

@@ -33,6 +33,8 @@ pub struct Switch {
     pub sandbox: IpAddr,
     /// The result of [`Firewall::find_mappings`].
     pub has_proxy: bool,
+    /// Docker's release.
+    pub release: super::DockerRelease,
     /// The interface that leads to our network.
     pub router: Interface,
     /// The tasks' addresses on our network, for each of its IP versions. Their ports are ignored.
@@ -160,11 +162,13 @@ impl Switch {
         })
     }
 
-    /// Whether `docker-proxy` counts as serving an IP version. If the bridge has IPv6, Docker may instead
+    /// Whether `docker-proxy` counts as serving an IP version. If the bridge has IPv6, Docker before 29.10 may instead
     /// lead those clients to a sandbox that can't serve them, so the proxy only counts where it may open a port.
     pub fn proxies(&self, family: Family) -> bool {
         let has_ipv6 = |other: &Bridge| other.interface == self.bridge && other.address.is_ipv6();
-        let is_certain = family == Family::Ipv4 || !self.bridges.iter().any(has_ipv6);
+        let is_certain = family == Family::Ipv4
+            || self.release >= (29, 10)
+            || !self.bridges.iter().any(has_ipv6);
         self.has_proxy && (is_certain || self.to == Publisher::Docker)
     }
 

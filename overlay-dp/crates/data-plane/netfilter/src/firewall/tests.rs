@@ -103,6 +103,7 @@ fn switch(has_ipv6: bool) -> Switch {
         bridge: interface("docker_gwbridge"),
         sandbox: ip("172.18.0.2"),
         has_proxy: false,
+        release: (0, 0),
         router: interface("ovr-1"),
         tasks: ["10.0.1.0/24"]
             .into_iter()

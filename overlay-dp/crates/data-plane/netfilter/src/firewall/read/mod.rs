@@ -59,8 +59,8 @@ pub struct Firewall {
     /// Whether a rule that records a packet counts as one that may drop it. A ban that only one path
     /// can trigger is a difference between the paths.
     pub(super) counts_records: bool,
-    /// Whether Docker's ingress consists of port mappings.
-    pub(super) has_mappings: bool,
+    /// Docker's release, if its ingress consists of port mappings.
+    pub(super) mappings: Option<super::DockerRelease>,
     /// When to give up.
     pub(super) deadline: Option<Instant>,
     ipsets: HashMap<String, Ipset>,

@@ -1,4 +1,4 @@
-//! Comparisons with the ingress of Docker 29.8, which consists of port mappings and `docker-proxy`.
+//! Comparisons with the ingress of Docker 29.8 and later, which consists of port mappings and `docker-proxy`.
 
 use super::*;
 use OriginKind::{Containers, Host, Outside};
@@ -7,6 +7,10 @@ use Publisher::{Agent, Docker};
 const BRIDGE: &str = "docker_gwbridge";
 /// The rules of a published port. They are missing while its service has no task.
 const MAPPING: &str = "nat -A DOCKER ! -i docker_gwbridge -p tcp -m tcp --dport 8081 -j DNAT --to-destination 172.18.0.2:8081
+filter -A DOCKER -d 172.18.0.2/32 ! -i docker_gwbridge -o docker_gwbridge -p tcp -m tcp --dport 8081 -j ACCEPT";
+/// The same with Docker 29.10.
+const HAIRPIN_MAPPING: &str = "nat -A DOCKER -p tcp -m tcp --dport 8081 -j DNAT --to-destination 172.18.0.2:8081
+filter -A DOCKER -d 172.18.0.2/32 -i docker_gwbridge -o docker_gwbridge -p tcp -m tcp --dport 8081 -m conntrack ! --ctorigdst 172.18.0.2 -j ACCEPT
 filter -A DOCKER -d 172.18.0.2/32 ! -i docker_gwbridge -o docker_gwbridge -p tcp -m tcp --dport 8081 -j ACCEPT";
 const WITH_PROXY: &str = "nat -A OUTPUT ! -d 127.0.0.0/8 -m addrtype --dst-type LOCAL -j DOCKER";
 const WITHOUT_PROXY: &str = "nat -A OUTPUT -m addrtype --dst-type LOCAL -j DOCKER";
@@ -39,10 +43,20 @@ fn firewall(lines: &[&str]) -> Firewall {
 }
 
 fn changes(lines: &[&str], to: Publisher, subnets: &[&str]) -> Vec<Change> {
+    changes_with((29, 8), lines, to, subnets)
+}
+
+fn changes_with(
+    release: DockerRelease,
+    lines: &[&str],
+    to: Publisher,
+    subnets: &[&str],
+) -> Vec<Change> {
     let mut firewall = firewall(lines);
     let mut switch = Switch {
         to,
-        has_proxy: firewall.find_mappings(BRIDGE, &[WEB], true).unwrap(),
+        has_proxy: firewall.find_mappings(BRIDGE, &[WEB], release).unwrap(),
+        release,
         ..switch(true)
     };
     firewall.assume_published(BRIDGE, "ovr-+").unwrap();
@@ -70,7 +84,8 @@ fn mappings_are_recognized_by_their_rules_or_by_dockers_version() {
         (&other(BRIDGE, "docker0"), false, false),
     ] {
         let mut firewall = firewall(&[rules, WITH_PROXY, DOCKERS]);
-        let found = firewall.find_mappings(BRIDGE, &[WEB], are_expected);
+        let found =
+            firewall.find_mappings(BRIDGE, &[WEB], if are_expected { (29, 8) } else { (0, 0) });
         assert_eq!(found.unwrap(), has_proxy, "{rules}");
     }
 }
@@ -79,7 +94,11 @@ fn mappings_are_recognized_by_their_rules_or_by_dockers_version() {
 fn mappings_that_are_not_understood_are_an_error() {
     let bound = MAPPING.replace("DOCKER ! -i", "DOCKER -d 192.0.2.1/32 ! -i");
     for lines in [&[][..], &[&bound, WITH_PROXY, DOCKERS]] {
-        assert!(firewall(lines).find_mappings(BRIDGE, &[WEB], true).is_err());
+        assert!(
+            firewall(lines)
+                .find_mappings(BRIDGE, &[WEB], (29, 8))
+                .is_err()
+        );
     }
 }
 
@@ -170,6 +189,34 @@ fn the_proxys_clients_pass_other_chains() {
             assert!(commands.contains(remedy), "{rules}: {commands}");
         }
     }
+}
+
+#[test]
+fn tasks_pass_the_forward_chains_from_29_10_on() {
+    let input = format!("filter -A INPUT -i {BRIDGE} {CLOSED}");
+    let forward = format!("mangle -A FORWARD -i {BRIDGE} {CLOSED}");
+    for mapping in [HAIRPIN_MAPPING, ""] {
+        for (rules, to) in [
+            ("", Agent),
+            ("", Docker),
+            (&input, Agent),
+            (&forward, Docker),
+        ] {
+            let lines = [rules, mapping, WITH_PROXY, DOCKERS];
+            let found = changes_with((29, 10), &lines, to, &["fd18::1/64"]);
+            assert!(found.is_empty(), "{rules} {mapping}: {found:?}");
+        }
+    }
+    let open_bridge = DOCKERS.replace(
+        "FORWARD -i docker_gwbridge -o docker_gwbridge -j DROP",
+        "FORWARD -j RETURN",
+    );
+    let found = changes_with((29, 10), &[&input, WITH_PROXY, &open_bridge], Agent, &[]);
+    assert!(
+        found
+            .iter()
+            .any(|change| change.opens && change.origin.kind == Containers)
+    );
 }
 
 #[test]
