@@ -9,7 +9,7 @@ use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::bpf_ktime_get_coarse_ns;
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{LruHashMap, RingBuf};
+use aya_ebpf::maps::LruHashMap;
 use overlay_common::conntrack::{Conntrack, Key, Scratch};
 use overlay_common::redispatch::tasks::{self, Avoid, Search};
 use overlay_common::redispatch::{
@@ -38,12 +38,12 @@ static OVL_OUTCOMES: LruHashMap<u32, [i64; Event::COUNT]> =
     LruHashMap::with_max_entries(1 << 14, 0);
 #[map]
 static OVL_REFUSALS: LruHashMap<RefusalKey, u32> = LruHashMap::with_max_entries(1 << 12, 0);
-/// See [`Handshakes::set_outage`].
+/// See [`Handshakes::outage`].
 #[map]
 static OVL_OUTAGES: LruHashMap<u64, u32> = LruHashMap::with_max_entries(1 << 14, 0);
-/// A connection that finds no room here waits for its client's retransmission.
+/// See [`Handshakes::is_served`].
 #[map]
-static OVL_WAITING: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
+static OVL_SERVED: LruHashMap<u64, u8> = LruHashMap::with_max_entries(1 << 14, 0);
 
 /// The handshake with this key.
 #[inline(always)]
@@ -120,17 +120,27 @@ impl Handshakes for Maps {
     }
 
     #[inline(always)]
-    fn set_outage(&self, key: u64, since_ms: Option<u32>) {
-        match (self.outage(key) == since_ms, since_ms) {
-            (true, _) => {}
-            (false, Some(since_ms)) => drop(OVL_OUTAGES.insert(&key, &since_ms, 0)),
-            (false, None) => drop(OVL_OUTAGES.remove(&key)),
+    fn set_outage(&self, key: u64, since: Option<u32>) {
+        match since {
+            Some(since) => drop(OVL_OUTAGES.insert(&key, &since, 0)),
+            // A lookup takes no lock, and a removal does.
+            None if self.outage(key).is_some() => drop(OVL_OUTAGES.remove(&key)),
+            None => {}
         }
     }
 
     #[inline(always)]
-    fn retry_later(&self, key: &Key) {
-        let _ = OVL_WAITING.output::<Key>(key, 0);
+    fn is_served(&self, key: u64) -> bool {
+        OVL_SERVED.get_ptr(&key).is_some()
+    }
+
+    #[inline(always)]
+    fn set_served(&self, key: u64, is_served: bool) {
+        match (self.is_served(key), is_served) {
+            (false, true) => drop(OVL_SERVED.insert(&key, &1, 0)),
+            (true, false) => drop(OVL_SERVED.remove(&key)),
+            _ => {}
+        }
     }
 
     global_methods! {
@@ -151,7 +161,7 @@ impl Handshakes for Maps {
         } else false;
 
         fn hold_or_refuse(scratch, mark: u32) -> Syn {
-            hold::hold_or_refuse(&Maps, scratch, mark)
+            redispatch::hold_or_refuse(&Maps, scratch, mark)
         } else Syn::Late;
 
         fn has_task(scratch, mark: u32, may_wait: bool) -> bool {

@@ -79,9 +79,8 @@ fn start_shop(lab: &Lab) -> Result<Vec<Call>> {
         } else {
             ""
         };
-        let service = host.overlay_json(&format!(
-            "service create {name} --network shop --hold 0 {publish}"
-        ))?;
+        let service =
+            host.overlay_json(&format!("service create {name} --network shop {publish}"))?;
         let vip: IpAddr = serde_json::from_value(service["vips"][0].clone())?;
         servers.insert(name, (vip, port));
         for number in 1..=tasks {

@@ -1,28 +1,29 @@
-//! New connections wait for a service's next task, and nobody waits for an address that is gone.
+//! New connections wait for a service's next task if it asks for that, and nobody waits for an address that is gone.
 //!
 //! c1 on host1 and c2 on host2 take turns as the only task. c3 on host3 and c4 on host1 are clients.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::thread::{self, JoinHandle, sleep};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_common::redispatch::hold::CAPACITY;
 use overlay_lab::{Cluster, Container, Lab, Ns, Outside, Teller, http, test, wait_until};
-use socket2::{Domain, Socket, Type};
 
 use super::{BIN, SOON, TASK, at, attach, reaches_at, refuses_at, service, spec, task};
 
 const METRICS: &str = "127.0.0.1:9478";
+const UNANSWERED: &str = "connections_total{service=\"web\",outcome=\"unanswered\"}";
+/// A client that has waited for [`SOON`] may wait as long again for its next retransmission.
+const CONNECT_TIMEOUT: Duration = SOON.saturating_mul(3);
 
 #[test]
 fn tcx_holds_connections() {
     exercise("tcx", |bed| {
+        bed.by_default_they_are_refused()?;
         bed.the_successor_gets_them()?;
-        bed.only_so_many_wait()?;
-        bed.the_time_is_limited()?;
-        bed.the_limit_needs_no_agent()?;
+        bed.the_time_is_limited_without_an_agent()?;
+        bed.clients_that_give_up_have_failed()?;
         bed.addresses_that_are_gone_refuse()
     });
 }
@@ -31,7 +32,7 @@ fn tcx_holds_connections() {
 fn xdp_holds_connections() {
     exercise("xdp", |bed| {
         bed.the_successor_gets_them()?;
-        bed.the_time_is_limited()
+        bed.the_time_is_limited_without_an_agent()
     });
 }
 
@@ -54,7 +55,7 @@ impl Attempt {
     fn start((from, to): (Ns, SocketAddr)) -> Attempt {
         let name = format!("{} to {to}", from.label());
         let connect = move || {
-            let result = from.within(|| Ok(TcpStream::connect_timeout(&to, 2 * SOON)));
+            let result = from.within(|| Ok(TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)));
             result.unwrap().map(drop).map_err(|error| error.kind())
         };
         Attempt(name, thread::spawn(connect))
@@ -74,7 +75,7 @@ fn exercise(datapath: &str, steps: impl FnOnce(&mut Bed<'_>) -> Result<()>) {
         let args = format!("--datapath {datapath} --metrics {METRICS} --on-exit keep");
         let (cluster, vips) = service(lab, &args, "--ipv6")?;
         lab.host(1)
-            .overlay("service update web --publish-add 8080:80 --hold 2m")?;
+            .overlay("service update web --publish-add 8080:80")?;
         let client = |host, number| attach(lab, host, number, "--network uber-net");
         let mut bed = Bed {
             lab,
@@ -91,147 +92,120 @@ fn exercise(datapath: &str, steps: impl FnOnce(&mut Bed<'_>) -> Result<()>) {
 }
 
 impl Bed<'_> {
+    fn by_default_they_are_refused(&mut self) -> Result<()> {
+        let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
+        self.wait_until_served()?;
+        server.close()?;
+        self.all_are_refused_at_once()?;
+        self.task.detach(self.lab.host(self.number))?;
+        self.lab.verify_clean(SOON)?;
+        self.all_are_refused_at_once()?;
+        self.add_task()
+    }
+
     fn the_successor_gets_them(&mut self) -> Result<()> {
-        let first = Teller::serve(&self.task.ns, 80, "c1")?;
+        self.set_hold("2m")?;
+        let first = Teller::serve(&self.task.ns, 80, &self.task.name)?;
         self.wait_until_served()?;
         self.remove_task()?;
         first.close()?;
-        let mut paths = self.paths();
-        paths.push((self.clients[1].ns.clone(), at(self.vips[0])));
-        // Without retransmissions, only the agent can make another attempt.
-        for (from, _) in &paths {
-            set_retransmissions(from, false)?;
-        }
-        let attempts = Vec::from_iter(paths.iter().cloned().map(Attempt::start));
-        let on_host3 = self.paths().len();
-        self.wait_for_waiting(on_host3)?;
-        refuses_at(&self.clients[0].ns, (self.vips[0], 81).into())?;
         let host = self.lab.host(3);
-        let trace = host.overlay_any("trace c3 web --port 80")?;
+        let trace = host.overlay_any("trace c3 web --port 80 --no-connect")?;
         ensure!(trace.stdout.contains("being held"), "{trace:?}");
         let from_outside = format!(
             "trace {} {} --port 8080 --no-connect",
             self.outside.ip, host.ip
         );
-        host.trace_fails(&from_outside, "held")?;
+        host.trace_fails(&from_outside, "no ready")?;
 
+        let mut paths = self.paths();
+        // No task has had this port yet.
+        paths.push((self.clients[0].ns.clone(), (self.vips[0], 81).into()));
+        let on_host3 = paths.len();
+        paths.push((self.clients[1].ns.clone(), at(self.vips[0])));
+        let attempts = Vec::from_iter(paths.into_iter().map(Attempt::start));
+        self.wait_for_waiting(on_host3)?;
         self.add_task()?;
+        let own = Attempt::start((self.task.ns.clone(), at(self.vips[0])));
+        own.ends_with(Err(ErrorKind::ConnectionRefused))?;
         wait_until("the successor has refused", SOON, || {
             let shown = host.overlay("service ps web");
             shown.is_ok_and(|shown| shown.contains("refuses port 80"))
         })?;
         ensure!(attempts.iter().all(|attempt| !attempt.1.is_finished()));
-        let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
+        let serve = |port| Teller::serve(&self.task.ns, port, &self.task.name);
+        let servers = [serve(80)?, serve(81)?];
         for attempt in attempts {
             attempt.ends_with(Ok(()))?;
         }
-        for (from, _) in &paths {
-            set_retransmissions(from, true)?;
-        }
-        // One more has come from `trace`.
-        let held = on_host3 + 1;
-        let series =
-            format!("overlay_dp_service_held_connections_total{{service=\"web\"}} {held}\n");
-        let mut page = String::new();
-        wait_until("they are counted", SOON, || {
-            let response = http::get(&host.ns, METRICS, "/metrics");
-            page = response.and_then(|page| page.ok()).unwrap_or_default();
-            page.contains(&series) && page.contains("outcome=\"unanswered\"} 0")
-        })
-        .with_context(|| {
-            let counts = page
-                .lines()
-                .filter(|line| line.starts_with("overlay_dp_service_"));
-            Vec::from_iter(counts).join("\n")
-        })?;
-        server.close()
+        self.wait_for_counter("held_connections_total{service=\"web\"}", on_host3)?;
+        self.wait_for_counter(UNANSWERED, 0)?;
+        servers.into_iter().try_for_each(Teller::close)
     }
 
-    fn only_so_many_wait(&mut self) -> Result<()> {
+    /// The programs alone end the wait. A new agent loads new ones, which know of no outage.
+    fn the_time_is_limited_without_an_agent(&mut self) -> Result<()> {
+        const LIMIT: Duration = Duration::from_secs(4);
+        self.set_hold("4s")?;
         self.remove_task()?;
-        let to = at(self.vips[0]);
-        let connect = |_| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
-            let _in_progress = socket.connect(&to.into());
-            Ok(socket)
-        };
-        let client = &self.clients[0].ns;
-        set_retransmissions(client, false)?;
-        let waiting: Vec<Socket> = client.within(|| (0..CAPACITY).map(connect).collect())?;
-        self.wait_for_waiting(waiting.len())?;
-        Attempt::start((client.clone(), to)).ends_with(Err(ErrorKind::ConnectionRefused))?;
-        self.add_task()?;
-        // Those that find the backlog full are tried again.
-        let listen = || Ok(TcpListener::bind(("0.0.0.0", 80))?);
-        let listener = Socket::from(self.task.ns.within(listen)?);
-        listener.listen(100)?;
-        let connected = || {
-            waiting
-                .iter()
-                .filter(|socket| socket.peer_addr().is_ok())
-                .count()
-        };
-        wait_until("the backlog is full", SOON, || connected() >= 100)?;
-        sleep(Duration::from_millis(500));
-        ensure!(connected() < waiting.len());
-        listener.listen(2 * i32::try_from(CAPACITY)?)?;
-        wait_until("all are connected", SOON, || connected() == waiting.len())?;
-        set_retransmissions(&self.clients[0].ns, true)
-    }
-
-    /// The limit runs from the loss of the task, and a successor that doesn't listen doesn't renew it.
-    fn the_time_is_limited(&mut self) -> Result<()> {
-        self.set_hold("10s")?;
-        self.remove_task()?;
+        self.cluster.kill(3);
+        let began = Instant::now();
         let attempts = Vec::from_iter(self.paths().into_iter().map(Attempt::start));
-        self.wait_for_waiting(attempts.len())?;
         for attempt in attempts {
             attempt.ends_with(Err(ErrorKind::ConnectionRefused))?;
+            ensure!(began.elapsed() >= LIMIT, "{:?}", began.elapsed());
         }
-        self.add_task()?;
-        self.task.detach(self.lab.host(self.number))?;
-        self.lab.verify_clean(SOON)?;
-        for path in self.paths() {
-            let began = Instant::now();
-            Attempt::start(path).ends_with(Err(ErrorKind::ConnectionRefused))?;
-            ensure!(began.elapsed() < Duration::from_secs(5), "it is held again");
-        }
-        ensure!(self.waiting()?.is_none(), "it is shown as held");
-        self.add_task()?;
-        let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
-        self.wait_until_served()?;
+        self.all_are_refused_at_once()?;
+        self.cluster.restart(3)?;
+        self.add_task()
+    }
 
-        // Waiting clients are refused when holding is turned off.
+    fn clients_that_give_up_have_failed(&mut self) -> Result<()> {
         self.set_hold("2m")?;
         self.remove_task()?;
-        server.close()?;
+        let (client, to) = (&self.clients[0].ns, at(self.vips[0]));
+        let result =
+            client.within(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(500))))?;
+        ensure!(result.is_err_and(|error| error.kind() == ErrorKind::TimedOut));
+        self.wait_for_counter(UNANSWERED, 1)?;
+
+        // Waiting clients are refused when holding is turned off.
         let attempts = Vec::from_iter(self.paths().into_iter().map(Attempt::start));
         self.wait_for_waiting(attempts.len())?;
         self.set_hold("0")?;
         for attempt in attempts {
             attempt.ends_with(Err(ErrorKind::ConnectionRefused))?;
         }
+        ensure!(self.waiting()?.is_none(), "it is shown as held");
         self.add_task()
     }
 
-    fn the_limit_needs_no_agent(&mut self) -> Result<()> {
-        const LIMIT: Duration = Duration::from_secs(15);
-        self.set_hold("15")?;
-        let server = Teller::serve(&self.task.ns, 80, &self.task.name)?;
-        self.wait_until_served()?;
-        self.remove_task()?;
-        server.close()?;
-        self.cluster.kill(3);
-        let began = Instant::now();
-        let attempts = Vec::from_iter(self.paths().into_iter().map(Attempt::start));
-        sleep(Duration::from_millis(500));
-        ensure!(attempts.iter().all(|attempt| !attempt.1.is_finished()));
-        for attempt in attempts {
-            attempt.ends_with(Err(ErrorKind::ConnectionRefused))?;
+    /// None of host3's clients needs a retransmission.
+    fn all_are_refused_at_once(&self) -> Result<()> {
+        for (from, to) in self.paths() {
+            set_retransmissions(&from, false)?;
+            Attempt::start((from.clone(), to)).ends_with(Err(ErrorKind::ConnectionRefused))?;
+            set_retransmissions(&from, true)?;
         }
-        ensure!(began.elapsed() < LIMIT, "{:?}", began.elapsed());
-        self.cluster.restart(3)?;
-        self.add_task()
+        Ok(())
+    }
+
+    fn wait_for_counter(&self, series: &str, count: usize) -> Result<()> {
+        let (line, mut page) = (
+            format!("overlay_dp_service_{series} {count}\n"),
+            String::new(),
+        );
+        wait_until(&line, SOON, || {
+            let response = http::get(&self.lab.host(3).ns, METRICS, "/metrics");
+            page = response.and_then(|page| page.ok()).unwrap_or_default();
+            page.contains(&line)
+        })
+        .with_context(|| {
+            let counts = page
+                .lines()
+                .filter(|line| line.starts_with("overlay_dp_service_"));
+            Vec::from_iter(counts).join("\n")
+        })
     }
 
     /// This holds whether or not the client still has a neighbour entry, and whatever its policies are.

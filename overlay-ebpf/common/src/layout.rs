@@ -75,10 +75,8 @@ pub mod names {
     /// `LruHashMap<RefusalKey, u32>`: when a task has last refused a connection, in seconds of the
     /// monotonic clock, unless it has accepted one since.
     pub const REFUSALS: &str = "OVL_REFUSALS";
-    /// `LruHashMap<u64, u32>`: see [`Handshakes::set_outage`](crate::redispatch::Handshakes::set_outage).
+    /// `LruHashMap<u64, u32>`: see [`Handshakes::outage`](crate::redispatch::Handshakes::outage).
     pub const OUTAGES: &str = "OVL_OUTAGES";
-    /// `RingBuf` with the conntrack keys of [held](crate::redispatch::hold) connections.
-    pub const WAITING: &str = "OVL_WAITING";
     /// `HashMap<u32 ifindex, Filter>`: see [`crate::policy`].
     pub const FILTERS: &str = "OVL_FILTERS";
     /// `LpmTrie<RuleKey, u64>`: the rule sets of those filters.

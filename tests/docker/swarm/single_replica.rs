@@ -42,6 +42,7 @@ fn the_only_replica_is_replaced() {
         let client = bed.enter(1, "client")?;
         no_connect_fails(bed, &client)?;
         starting_tasks_have_names_with_the_label(bed, &client)?;
+        the_name_goes_with_the_last_task(bed, &client)?;
         only_the_primary_gets_connections(bed, &client)?;
         silent_connections_end_with_their_node(bed, &client)
     });
@@ -50,7 +51,6 @@ fn the_only_replica_is_replaced() {
 /// Prints the rows of the table of lost requests.
 fn no_connect_fails(bed: &Bed, client: &Ns) -> Result<()> {
     let (manager, command) = (bed.docker(1), format!("/busybox sleep 2; {SERVER}"));
-    // A slow machine may need longer than the default for a new task.
     let options = format!("{WORKERS} -p 8080:80 -l overlay-dp.hold=2m");
     bed.service("blog", &options, &[], &command)?;
     let place = || {
@@ -140,7 +140,10 @@ fn starting_tasks_have_names_with_the_label(bed: &Bed, client: &Ns) -> Result<()
         ensure!(look_up(client, name)?.is_empty());
     }
     let vip = bed.vip(1, "etcd")?;
-    ensure!(look_up(client, "etcd")? == [vip]);
+    ensure!(
+        look_up(client, "etcd")?.is_empty(),
+        "no task has been ready"
+    );
     bed.docker(1).docker(
         "service update -d --no-resolve-image --label-add overlay-dp.resolve-unready=true etcd",
     )?;
@@ -163,6 +166,31 @@ fn starting_tasks_have_names_with_the_label(bed: &Bed, client: &Ns) -> Result<()
     server.close()?;
     bed.lab.verify_clean(EVENTUALLY)?;
     bed.docker(1).docker("service rm etcd").map(drop)
+}
+
+/// Swarm replaces a task that fails, but not one that completes. It sends no event for either.
+fn the_name_goes_with_the_last_task(bed: &Bed, client: &Ns) -> Result<()> {
+    let options = "--network net --constraint node.role==manager --restart-condition on-failure";
+    bed.service(
+        "once",
+        options,
+        &[],
+        "trap 'exit 0' USR1; /busybox sleep 3600 & wait",
+    )?;
+    let (vip, first) = (bed.vip(1, "once")?, bed.task(1, "once")?);
+    wait_slowly("it has its name", || Ok(look_up(client, "once")? == [vip]))?;
+    bed.docker(1).docker(&format!("kill {first}"))?;
+    wait_slowly("the task is replaced", || {
+        assert_eq!(look_up(client, "once")?, [vip], "while it is replaced");
+        Ok(bed.tasks(1, "once")?.iter().any(|task| *task != first)
+            && !look_up(client, "tasks.once")?.is_empty())
+    })?;
+    bed.docker(1)
+        .docker(&format!("kill -s USR1 {}", bed.task(1, "once")?))?;
+    wait_slowly("the name is gone", || {
+        Ok(look_up(client, "once")?.is_empty())
+    })?;
+    bed.docker(1).docker("service rm once").map(drop)
 }
 
 /// Both tasks accept connections, but only the primary listens at the port of the check.

@@ -203,10 +203,10 @@ impl Network {
     pub const MULTICAST_ENDPOINTS: u64 = 4096;
 
     /// How the network handles broadcast and multicast: as the user has chosen, or else according
-    /// to the network's size.
+    /// to the network's size. Swarm's networks always have them, because Docker's driver has them within each node.
     pub fn multicast_mode(&self) -> Multicast {
         self.multicast.unwrap_or_else(|| {
-            match self.usable().count() <= Network::MULTICAST_ENDPOINTS {
+            match self.is_swarm() || self.usable().count() <= Network::MULTICAST_ENDPOINTS {
                 true => Multicast::Snoop,
                 false => Multicast::Off,
             }

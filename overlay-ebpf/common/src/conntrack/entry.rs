@@ -129,23 +129,6 @@ pub struct Key {
 pod!(Key, 52);
 
 impl Key {
-    /// Reads a key that a program has sent.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Key> {
-        let word = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
-        let flow = FlowKey {
-            vni: word(8)?,
-            protocol: word(12)?,
-            src: *bytes.get(16..)?.first_chunk()?,
-            dst: *bytes.get(32..)?.first_chunk()?,
-            ports: word(48)?.to_ne_bytes(),
-        };
-        Some(Key {
-            port: word(0)?,
-            kind: Kind(word(4)?),
-            flow,
-        })
-    }
-
     /// Copies `other`: see [`FlowKey::set`].
     #[inline(always)]
     pub fn set(&mut self, other: &Key) {

@@ -1,74 +1,72 @@
-//! Holds new connections while their service has no task that accepts them.
+//! Holds new connections to a service that asks for it, while no task accepts them.
 //!
-//! A held SYN gets no answer. Its handshake stays, and the agent has it [tried again](Handshakes::retry_later)
-//! several times a second. The client's retransmissions do the same, so the programs need no agent to connect
-//! it or to refuse it in time. Each attempt begins like a new connection.
-//!
-//! A host only knows the ports at which it has seen the service accept, and records for each when its outage began.
-//! Until it has seen any, one record stands for all ports.
+//! The programs drop the SYN or its refusal, and the client retransmits. Each port of the service has one
+//! record: when it began to fail. An accepted connection clears that, and so does a [recovery](Hold::recovery).
 
-use super::outcomes::{port_key, unknown_ports_key};
-use super::tasks::HEAD_SLOT;
-use super::{Event, Handshakes, Syn};
-use crate::conntrack::{Peer, Scratch};
-use crate::service::{self, SlotKey};
-use crate::wire::{put_word, word, zero_ip};
+use super::outcomes::port_key;
+use super::tasks::HOLD_SLOT;
+use super::{ANSWER_TIMEOUT_MS, Event, Handshakes};
+use crate::conntrack::{Conntrack as _, Peer, Scratch};
+use crate::layout::FdbKey;
+use crate::service::SlotKey;
+use crate::wire::{put_word, word};
 
-/// The number of connections that a host holds during one outage of a port. Further ones are refused.
-pub const CAPACITY: u32 = 1024;
-/// How often the agent repeats a held SYN that a task ignores. All come at once, which overflows a short backlog.
-pub const REPETITIONS: u16 = 50;
-/// Stands for the beginning of an outage while there is none.
-pub const ACCEPTING: u32 = 0;
-
-/// The [`Handshake::hold`](super::Handshake::hold) of a connection that has never been held.
-pub const NOT_HELD: u32 = 0;
-/// The same for one whose SYN no task has.
-pub const WAITING: u32 = 1;
-/// The same for one that is being tried again.
-pub const RESUMED: u32 = 2;
-
-/// How the connections to a list of tasks are held. It shares the slot of the list's [`Head`](super::tasks::Head).
+/// How the connections to a list of tasks are held. Times are seconds of the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hold {
-    /// For how long an outage is bridged. 0 turns holding off.
-    pub seconds: u8,
-    /// Whether an outage also begins when all tasks refuse, and not only when the last one goes.
-    pub begins_with_refusal: bool,
-    /// When the list has last become empty, or 0 if that isn't known: see [`Handshakes::now_ms`].
-    pub lost_ms: u32,
+    /// For how long an outage is bridged.
+    pub seconds: u32,
+    /// Since when the list has had its current tasks, or 0 if it is empty.
+    pub ready_since: u32,
+    /// The last [recovery](Hold::recovery) by earlier tasks, or 0.
+    pub recovered: u32,
 }
 
 impl Hold {
-    /// Reads it from a [`HEAD_SLOT`].
+    /// Reads the value of a [`HOLD_SLOT`].
     #[inline(always)]
-    pub fn read(slot: &Peer) -> Hold {
+    pub fn from_slot(slot: &Peer) -> Hold {
         Hold {
-            seconds: slot.mac[4],
-            begins_with_refusal: slot.mac[5] != 0,
-            lost_ms: word(&slot.mac, 0),
+            seconds: word(&slot.ip, 0),
+            ready_since: word(&slot.ip, 4),
+            recovered: word(&slot.ip, 8),
         }
     }
 
-    /// Adds it to a [`HEAD_SLOT`].
-    pub fn write(self, slot: &mut Peer) {
-        put_word(&mut slot.mac, 0, self.lost_ms);
-        (slot.mac[4], slot.mac[5]) = (self.seconds, self.begins_with_refusal.into());
+    /// The value of the [`HOLD_SLOT`].
+    pub fn to_slot(self) -> Peer {
+        let mut slot = Peer::default();
+        put_word(&mut slot.ip, 0, self.seconds);
+        put_word(&mut slot.ip, 4, self.ready_since);
+        put_word(&mut slot.ip, 8, self.recovered);
+        slot
     }
 
-    /// Whether an outage that began at `since_ms` is still bridged at `now_ms`.
+    /// When the service last got tasks that then stayed ready for as long as the limit. Outages that began
+    /// until then are over, even if this host has had no client that could show it.
     #[inline(always)]
-    pub fn covers(self, since_ms: u32, now_ms: u32) -> bool {
-        since_ms != ACCEPTING && now_ms.wrapping_sub(since_ms) < u32::from(self.seconds) * 1000
+    pub fn recovery(self, now: u32) -> u32 {
+        let has_lasted = self.ready_since != 0 && now.wrapping_sub(self.ready_since) > self.seconds;
+        if has_lasted {
+            self.ready_since
+        } else {
+            self.recovered
+        }
+    }
+
+    /// Whether an outage that began at `since` has outlasted the limit, without a recovery.
+    #[inline(always)]
+    pub fn has_expired(self, since: u32, now: u32) -> bool {
+        since > self.recovery(now) && now.wrapping_sub(since) > self.seconds
     }
 }
 
-/// Decides whether `scratch.handshake`, which no task accepts, is held. If so, the caller must store it.
+/// Returns true if `scratch.handshake`, which no task accepts, is held. The caller must then store it.
 #[inline(always)]
 pub fn try_hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
-    let was_held = scratch.handshake.hold != NOT_HELD;
-    let is_held = tables.hold(scratch);
-    if is_held && !was_held {
+    let is_held = tables.may_redispatch() && tables.hold(scratch);
+    if is_held && scratch.handshake.is_held == 0 {
+        scratch.handshake.is_held = 1;
         tables.count_event(scratch.handshake.service, Event::Held);
     }
     is_held
@@ -77,101 +75,30 @@ pub fn try_hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
 /// The part of [`try_hold`] that calls no further function, for which Linux 6.1's stack has no room.
 #[inline(always)]
 pub fn hold<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> bool {
-    let Some(head) = find_head(tables, scratch) else {
+    let (vni, handshake) = (scratch.flow.vni, &scratch.handshake);
+    let client = tables.sender(&FdbKey::new(vni, handshake.macs[1]));
+    // A task that asks its own service whether a member runs would wait for itself.
+    if client.is_some_and(|client| client.identity() == handshake.service) {
+        return false;
+    }
+    let Some(slot) = tables.slot(&SlotKey::new(vni, handshake.list, HOLD_SLOT)) else {
         return false;
     };
-    let (hold, now) = (Hold::read(head), tables.now_ms());
-    if hold.seconds == 0 || !tables.may_redispatch() {
-        return false;
+    let (hold, port, now) = (
+        Hold::from_slot(slot),
+        port_key(scratch),
+        tables.conntrack().now(),
+    );
+    match tables.outage(port) {
+        Some(since) if hold.has_expired(since, now) => return false,
+        Some(since) if since > hold.recovery(now) => {}
+        _ => tables.set_outage(port, Some(now)),
     }
-    let since = find_outage(tables, scratch, hold, is_empty(head));
-    let handshake = &mut scratch.handshake;
-    // Without an agent, the next attempt is a retransmission, after twice the last interval. That must not be too late.
-    if !hold.covers(since, now.wrapping_add(handshake.interval_ms << 1)) {
-        return false;
+    let (handshake, now_ms) = (&mut scratch.handshake, tables.now_ms());
+    // TCP at most doubles its interval. A client that misses this deadline has given up, which is a failure.
+    if handshake.is_pending(now_ms) {
+        let waited = now_ms.wrapping_sub(handshake.began_ms);
+        handshake.deadline_ms = now_ms.wrapping_add(waited).wrapping_add(ANSWER_TIMEOUT_MS);
     }
-    let outage = u64::from(handshake.service) << 32 | u64::from(since);
-    if handshake.hold == NOT_HELD && tables.take_turn(outage, 0) >= CAPACITY {
-        return false;
-    }
-    (handshake.hold, handshake.began_ms) = (WAITING, now);
-    tables.retry_later(&scratch.key);
     true
-}
-
-/// Returns when the outage of the selected port began, and records a new one. Returns [`ACCEPTING`] if the
-/// connection's failure is no outage.
-#[inline(always)]
-fn find_outage<T: Handshakes>(tables: &T, scratch: &Scratch, hold: Hold, is_empty: bool) -> u32 {
-    let (mut key, now) = (port_key(scratch), tables.now_ms());
-    let is_recent = hold.covers(hold.lost_ms, now);
-    let since = match tables.outage(key) {
-        Some(ACCEPTING) if is_empty && hold.lost_ms != 0 => hold.lost_ms,
-        Some(ACCEPTING) if is_empty || hold.begins_with_refusal => now,
-        Some(ACCEPTING) if is_recent => hold.lost_ms,
-        Some(known) => return known,
-        None => {
-            key = unknown_ports_key(scratch.handshake.service);
-            match tables.outage(key) {
-                None if is_recent => hold.lost_ms,
-                known => return known.unwrap_or(ACCEPTING),
-            }
-        }
-    };
-    tables.set_outage(key, Some(since));
-    since
-}
-
-/// Claims `scratch.handshake`, which is [`WAITING`], for a further attempt with the parsed SYN.
-#[inline(always)]
-pub fn resume<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
-    // The agent and the client may try at the same time. Only one of them may replace the handshake.
-    scratch.handshake.winner = u64::MAX;
-    if !tables.update_handshake(scratch) {
-        return Syn::Late;
-    }
-    let handshake = &mut scratch.handshake;
-    handshake.interval_ms = tables.now_ms().wrapping_sub(handshake.began_ms);
-    handshake.hold = RESUMED;
-    tables.retry_later(&scratch.key);
-    Syn::First
-}
-
-/// Holds or refuses the parsed SYN, for which [`service::pick`] has found no task.
-#[inline(always)]
-pub fn hold_or_refuse<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> Syn {
-    let was_held = scratch.handshake.hold != NOT_HELD;
-    let service = service::identity(tables, scratch, mark);
-    let is_held = try_hold(tables, scratch);
-    if is_held {
-        let handshake = &mut scratch.handshake;
-        (handshake.sequence, handshake.data_len) = (scratch.packet.tcp_sequence(), 0);
-        handshake.task.ip = zero_ip();
-        tables.add_handshake(scratch);
-    }
-    if !was_held {
-        tables.count_event(service, Event::Opened);
-    }
-    if is_held {
-        return Syn::Late;
-    }
-    tables.remove_handshake(scratch);
-    tables.count_event(service, Event::Refused);
-    // Otherwise the map may be incomplete, which only the agent can tell.
-    match was_held || find_head(tables, scratch).is_some_and(is_empty) {
-        true => Syn::Refused,
-        false => Syn::NoTask,
-    }
-}
-
-#[inline(always)]
-fn find_head<'t, T: Handshakes>(tables: &'t T, scratch: &Scratch) -> Option<&'t Peer> {
-    let name = scratch.handshake.list;
-    tables.slot(&SlotKey::new(scratch.flow.vni, name, HEAD_SLOT))
-}
-
-/// Whether the list with this [`HEAD_SLOT`] has no task.
-#[inline(always)]
-pub fn is_empty(head: &Peer) -> bool {
-    word(&head.ip, 4) == 0
 }

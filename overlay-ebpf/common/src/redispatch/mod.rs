@@ -21,7 +21,7 @@ pub mod tasks;
 pub use mark::Mark;
 pub use outcomes::{Event, RefusalKey};
 
-use crate::conntrack::{Conntrack, Direction, Key, Peer, Scratch, State};
+use crate::conntrack::{Conntrack, Direction, Peer, Scratch, State};
 use crate::layout::{FdbKey, pod};
 use crate::service::{self, Slots};
 use crate::verdict::Tables;
@@ -64,7 +64,7 @@ pub struct Handshake {
     pub service: u32,
     /// The SYN's [`Mark`] at a published port, or 0 at a VIP.
     pub mark: u32,
-    /// When the first SYN came, or when it was last held: see [`Handshakes::now_ms`].
+    /// When the first SYN came: see [`Handshakes::now_ms`].
     pub began_ms: u32,
     /// When the task got the SYN.
     pub sent_ms: u32,
@@ -86,14 +86,35 @@ pub struct Handshake {
     silent: [u32; SILENT_TASKS],
     /// The same for those that have refused since the client's last SYN.
     refused: [u32; ATTEMPTS],
-    /// One of [`hold::NOT_HELD`], [`hold::WAITING`] and [`hold::RESUMED`].
-    pub hold: u32,
-    /// For how long it has waited for its last attempt, if it has been held.
-    interval_ms: u32,
+    /// Not 0 if it has been [held](hold).
+    pub is_held: u32,
+    /// When it counts as unanswered, unless it has had another outcome.
+    pub deadline_ms: u32,
     /// The first SYN's header. Only the programs use it.
     pub syn: SavedHeader,
 }
 pod!(Handshake, 216);
+
+impl Handshake {
+    /// Whether its [deadline](Handshake::deadline_ms) is yet to come.
+    #[inline(always)]
+    pub fn is_pending(&self, now_ms: u32) -> bool {
+        self.deadline_ms.wrapping_sub(now_ms).cast_signed() > 0
+    }
+
+    /// Begins the time of a new connection.
+    #[inline(always)]
+    fn start(&mut self, now_ms: u32) {
+        (self.began_ms, self.is_held) = (now_ms, 0);
+        self.deadline_ms = now_ms.wrapping_add(ANSWER_TIMEOUT_MS);
+    }
+
+    /// Whether any task has the SYN, and has not answered.
+    #[inline(always)]
+    fn has_silent_task(&self) -> bool {
+        self.silent.iter().any(|task| *task != 0)
+    }
+}
 
 /// A TCP header, padded with zeros.
 #[repr(transparent)]
@@ -182,17 +203,21 @@ pub trait Handshakes: Tables + Slots + Sized {
     /// Records whether a task has refused its last connection to a port.
     fn set_refusing(&self, _: &RefusalKey, _is_refusing: bool) {}
 
-    /// What [`Handshakes::set_outage`] has recorded.
+    /// Whether the service or the port with this key is marked as one that accepts connections.
+    fn is_served(&self, _key: u64) -> bool {
+        false
+    }
+
+    /// Sets or removes that mark.
+    fn set_served(&self, _key: u64, _is_served: bool) {}
+
+    /// When the [held](hold) port with this key began to fail, in seconds of the monotonic clock.
     fn outage(&self, _key: u64) -> Option<u32> {
         None
     }
 
-    /// Records since when the service or the port with this key has accepted no connection, or
-    /// [`hold::ACCEPTING`]. `None` removes the record.
-    fn set_outage(&self, _key: u64, _since_ms: Option<u32>) {}
-
-    /// Asks the agent to have the handshake with this key tried again soon.
-    fn retry_later(&self, _: &Key) {}
+    /// Sets or removes that time.
+    fn set_outage(&self, _key: u64, _since: Option<u32>) {}
 
     // The programs make each of the following a function of its own.
 
@@ -216,9 +241,9 @@ pub trait Handshakes: Tables + Slots + Sized {
         hold::hold(self, scratch)
     }
 
-    /// Calls [`hold::hold_or_refuse`].
+    /// Calls [`hold_or_refuse`].
     fn hold_or_refuse(&self, scratch: &mut Scratch, mark: u32) -> Syn {
-        hold::hold_or_refuse(self, scratch, mark)
+        hold_or_refuse(self, scratch, mark)
     }
 
     /// Calls [`service::has_task`].
@@ -252,23 +277,53 @@ pub fn dispatch<T: Handshakes>(
             // More likely, this is the next connection: two FINs on two CPUs may overwrite each other's record.
             tasks::begin_search(tables, scratch, mark);
             scratch.target.set(&scratch.entry.peer);
-            (scratch.handshake.hold, scratch.handshake.interval_ms) = (hold::NOT_HELD, 0);
+            scratch.handshake.start(tables.now_ms());
             begin(tables, scratch);
             scratch.entry.state = State::NEW;
         }
         return Syn::Tracked;
     }
     if has_handshake && scratch.handshake.sequence == scratch.packet.tcp_sequence() {
-        if scratch.handshake.hold == hold::WAITING {
-            return hold::resume(tables, scratch);
-        } else if scratch.handshake.winner == UNDECIDED {
-            return repeat(tables, scratch);
+        if scratch.handshake.winner == UNDECIDED {
+            // A held connection that no task has begins again.
+            return match scratch.handshake.has_silent_task() {
+                true => repeat(tables, scratch),
+                false => Syn::First,
+            };
         } else if is_waiting {
             return Syn::Late;
         }
     }
-    (scratch.handshake.hold, scratch.handshake.interval_ms) = (hold::NOT_HELD, 0);
+    scratch.handshake.start(tables.now_ms());
     Syn::First
+}
+
+/// Holds or refuses the parsed SYN, for which [`service::pick`] has found no task.
+#[inline(always)]
+pub fn hold_or_refuse<T: Handshakes>(tables: &T, scratch: &mut Scratch, mark: u32) -> Syn {
+    let is_new = scratch.handshake.is_held == 0;
+    let service = service::identity(tables, scratch, mark);
+    let is_held = hold::try_hold(tables, scratch);
+    if is_held {
+        scratch.handshake.sequence = scratch.packet.tcp_sequence();
+        tables.add_handshake(scratch);
+    }
+    if is_new {
+        tables.count_event(service, Event::Opened);
+    }
+    if is_held {
+        return Syn::Late;
+    }
+    tables.remove_handshake(scratch);
+    if scratch.handshake.is_pending(tables.now_ms()) {
+        tables.count_event(service, Event::Refused);
+    }
+    // With tasks in the list, the map may be incomplete, which only the agent can tell.
+    let head = Head::find(tables, scratch.flow.vni, &scratch.handshake.list);
+    match head.is_some_and(|head| head.len == 0) {
+        true => Syn::Refused,
+        false => Syn::NoTask,
+    }
 }
 
 /// Begins the handshake of the parsed SYN, whose header the caller has copied. Its task is `scratch.target`.
@@ -276,14 +331,13 @@ pub fn dispatch<T: Handshakes>(
 pub fn begin<T: Handshakes>(tables: &T, scratch: &mut Scratch) {
     let handshake = &mut scratch.handshake;
     handshake.first = tag(&scratch.target.ip);
-    handshake.began_ms = tables.now_ms();
     handshake.sequence = scratch.packet.tcp_sequence();
     offer(tables, scratch);
     // Without room for its list in the map, a VIP has no other tasks to try.
     if scratch.handshake.service != 0 {
         tables.add_handshake(scratch);
         // The agent subtracts the handshakes that it finds from this counter, so they are added first.
-        if scratch.handshake.hold == hold::NOT_HELD {
+        if scratch.handshake.is_held == 0 {
             tables.count_event(scratch.handshake.service, Event::Opened);
         }
     }
@@ -298,9 +352,6 @@ fn repeat<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Syn {
     let is_patient = now.wrapping_sub(handshake.began_ms) < STICKY_PATIENCE_MS
         && Head::find(tables, vni, &handshake.list).is_some_and(|head| head.is_sticky);
     handshake.repetitions = handshake.repetitions.wrapping_add(1);
-    if handshake.hold == hold::RESUMED && handshake.repetitions < hold::REPETITIONS {
-        tables.retry_later(&scratch.key);
-    }
     let gives_up = !is_there || (is_overdue && !is_patient && tables.may_redispatch());
     let mut is_moved = false;
     if gives_up && handshake.data_len == 0 {
@@ -338,8 +389,7 @@ pub fn observe<T: Handshakes>(tables: &T, scratch: &mut Scratch, is_current: boo
         if answer == Answer::Deliver {
             table.store(scratch);
             // Until the entry is written, the handshake keeps SYNs from changing it.
-            let is_only_syn =
-                scratch.handshake.repetitions == 0 && scratch.handshake.hold == hold::NOT_HELD;
+            let is_only_syn = scratch.handshake.repetitions == 0 && scratch.handshake.is_held == 0;
             if is_only_syn || !scratch.entry.state.is_alive() {
                 tables.remove_handshake(scratch);
             }
@@ -440,9 +490,7 @@ fn go_on<T: Handshakes>(tables: &T, scratch: &mut Scratch) -> Option<Answer> {
         offer(tables, scratch);
         scratch.handshake.repetitions = scratch.handshake.repetitions.wrapping_sub(1);
         answer = Answer::Redispatch;
-    } else if scratch.handshake.silent.iter().all(|task| *task == 0)
-        && !hold::try_hold(tables, scratch)
-    {
+    } else if !scratch.handshake.has_silent_task() && !hold::try_hold(tables, scratch) {
         return None;
     }
     let is_undecided = tables.update_handshake(scratch);

@@ -1,14 +1,13 @@
 //! Counts what becomes of new connections, and tells failures from what is no fault of the service.
 
-use super::hold::ACCEPTING;
+use super::Handshakes;
 use super::tasks::tag;
-use super::{ANSWER_TIMEOUT_MS, Handshakes};
 use crate::conntrack::Scratch;
 use crate::layout::pod;
 use crate::wire::{Family, Ip16, half};
 
-/// What is counted for each service. A connection that is opened and has no other event within
-/// [`ANSWER_TIMEOUT_MS`] is unanswered.
+/// What is counted for each service. A connection that is opened and has no other event until its
+/// [deadline](super::Handshake::deadline_ms) is unanswered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Event {
@@ -59,12 +58,10 @@ pub fn record<T: Handshakes>(tables: &T, scratch: &Scratch, is_accepted: bool) -
     };
     let (port, any_port) = (port_key(scratch), any_port_key(handshake.service));
     if is_accepted {
-        if tables.outage(port) != Some(ACCEPTING) {
-            tables.set_outage(port, Some(ACCEPTING));
-            tables.set_outage(unknown_ports_key(handshake.service), Some(ACCEPTING));
-        }
-        tables.set_outage(any_port, Some(ACCEPTING));
-    } else if tables.outage(port).is_none() && tables.outage(any_port).is_some() {
+        tables.set_served(port, true);
+        tables.set_served(any_port, true);
+        tables.set_outage(port, None);
+    } else if !tables.is_served(port) && tables.is_served(any_port) {
         return Event::Closed;
     }
     tables.set_refusing(&refusal, !is_accepted);
@@ -80,29 +77,22 @@ pub fn record<T: Handshakes>(tables: &T, scratch: &Scratch, is_accepted: bool) -
 pub fn count<T: Handshakes>(tables: &T, Scratch { handshake, .. }: &Scratch, event: Event) {
     if event == Event::Refused {
         // Until the next connection is accepted, the service accepts none at all.
-        tables.set_outage(any_port_key(handshake.service), None);
+        tables.set_served(any_port_key(handshake.service), false);
     }
-    let is_in_time = tables.now_ms().wrapping_sub(handshake.began_ms) < ANSWER_TIMEOUT_MS;
-    if is_in_time && handshake.is_denied == 0 {
+    if handshake.is_pending(tables.now_ms()) && handshake.is_denied == 0 {
         tables.count_event(handshake.service, event);
     }
 }
 
-/// The key of the record for the selected flow's port and family. It exists once a connection was accepted there.
+/// The key of the selected flow's port and family. It is marked as served once a connection was accepted there.
 #[inline(always)]
 pub fn port_key(Scratch { key, handshake, .. }: &Scratch) -> u64 {
     let port = u16::from_be(half(&key.flow.ports, 2));
     any_port_key(handshake.service) | (Family::of(&key.flow.dst) as u64 + 1) << 16 | u64::from(port)
 }
 
-/// The key of the record that exists while a service accepts connections at any port.
+/// The key that is marked as served while a service accepts connections at any port.
 #[inline(always)]
 fn any_port_key(service: u32) -> u64 {
     u64::from(service) << 32
-}
-
-/// The key of the record for all ports of a service that have none of their own.
-#[inline(always)]
-pub fn unknown_ports_key(service: u32) -> u64 {
-    any_port_key(service) | 1
 }

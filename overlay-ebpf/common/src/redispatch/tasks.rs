@@ -14,6 +14,8 @@ use crate::wire::{Family, Ip16, copy_ip, copy_mac, half, mac_eq, put_word, word,
 
 /// The slot with a list's [`Head`]. It sorts after the list's tasks.
 pub const HEAD_SLOT: u32 = u32::MAX;
+/// The slot with a list's [`Hold`](super::hold::Hold), if its connections are held.
+pub const HOLD_SLOT: u32 = HEAD_SLOT - 1;
 /// The slot with a list's first task.
 pub const FIRST_SLOT: u32 = SLOTS;
 /// The most tasks that a list has.

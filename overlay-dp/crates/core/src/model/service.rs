@@ -68,7 +68,7 @@ pub struct Balancing {
     pub sticky: bool,
     /// Whether a host that has a ready task of its own uses only its own.
     pub prefer_local: bool,
-    /// For how many seconds new TCP connections wait while no task accepts them, unless that is the default.
+    /// For how many seconds new TCP connections wait while no task accepts them. 0 is the same as none.
     #[serde(default, with = "Since::<12>")]
     pub hold: Option<u8>,
     /// Whether tasks that fail their check get no connections even if none passes. Only
@@ -78,9 +78,7 @@ pub struct Balancing {
 }
 
 impl Balancing {
-    /// The default of [`Balancing::hold`].
-    pub const DEFAULT_HOLD: u8 = 30;
-    /// Its maximum. Linux gives up on a connection soon after that.
+    /// The maximum of [`Balancing::hold`]. Linux gives up on a connection soon after that.
     pub const MAX_HOLD: u8 = 120;
 
     /// Parses a user's value for [`Balancing::hold`].
@@ -97,7 +95,7 @@ impl Balancing {
 
     /// See [`Balancing::hold`].
     pub fn hold_seconds(&self) -> u8 {
-        self.hold.unwrap_or(Balancing::DEFAULT_HOLD)
+        self.hold.unwrap_or(0)
     }
 }
 
@@ -113,10 +111,9 @@ impl fmt::Display for Balancing {
         } else {
             ""
         };
-        match self.hold {
-            None => write!(f, "by {by}{local}"),
-            Some(0) => write!(f, "by {by}{local}, never held"),
-            Some(seconds) => write!(f, "by {by}{local}, held for up to {seconds} s"),
+        match self.hold_seconds() {
+            0 => write!(f, "by {by}{local}"),
+            seconds => write!(f, "by {by}{local}, held for up to {seconds} s"),
         }
     }
 }
@@ -158,7 +155,9 @@ impl Service {
         let seconds = self.balancing.hold_seconds().min(Balancing::MAX_HOLD);
         Balancing {
             hold: (is_wanted && seconds > 0).then_some(seconds),
-            is_passing_only: swarm.is_some_and(|swarm| swarm.check.is_some()),
+            // Held clients would all reach a successor as soon as it listens, before it can serve them.
+            is_passing_only: swarm.is_some_and(|swarm| swarm.check.is_some())
+                || (seconds > 0 && self.check.is_some()),
             ..self.balancing
         }
     }

@@ -98,9 +98,9 @@ impl SwarmService {
     /// The maximum length of a service's or task's id. Swarm's have 25 characters.
     pub const MAX_ID_LEN: usize = 32;
 
-    /// Records that it is scaled to 0, as a last [former version](SwarmService::former) without ports. A field of
+    /// Records that Swarm wants no task for it, as a last [former version](SwarmService::former) without ports. A field of
     /// its own would need format 12, so that scaling a service would keep hosts from going back.
-    pub fn scale_to_zero(&mut self) {
+    pub fn want_no_tasks(&mut self) {
         self.former.push(FormerPorts::default());
     }
 

@@ -1,6 +1,6 @@
 //! Answers queries for Swarm's services without waiting for Docker's resolver. No I/O.
 //!
-//! [`Names`] lacks the networks of other drivers, plain containers' aliases, and the order of a container's networks.
+//! [`Names`] lacks the networks of other drivers, plain containers' aliases, and the priorities of a container's networks.
 //! Where these could matter, Docker confirms each answer once. An answer ends with any change of the names, and Docker
 //! renews it in the background for the changes that they don't show.
 

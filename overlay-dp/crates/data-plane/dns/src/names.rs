@@ -90,6 +90,7 @@ impl Names {
     /// Adds a host's endpoint, in place of the one with the same name on that network.
     pub fn endpoint_up(&mut self, host: HostId, endpoint: &Endpoint) {
         self.changed();
+        self.swarm.observe(endpoint);
         let zone = self.zones.entry(endpoint.vni).or_default();
         let key = (host, Arc::from(endpoint.name.as_str()));
         zone.remove(&key);

@@ -64,7 +64,7 @@ Examples:
         /// Use only a host's own tasks while one of them is ready
         #[arg(long)]
         prefer_local: bool,
-        /// How long new TCP connections wait after the last task has gone, or 0 to refuse them [default: 30s]
+        /// Let new TCP connections wait up to this long while no task accepts them, instead of refusing them
         #[arg(long, value_name = "DURATION", value_parser = Balancing::parse_hold)]
         hold: Option<u8>,
         /// The health check
@@ -104,7 +104,7 @@ Examples:
         /// Use only a host's own tasks while one of them is ready
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         prefer_local: Option<bool>,
-        /// How long new TCP connections wait after the last task has gone, or 0 to refuse them
+        /// How long new TCP connections wait while no task accepts them, or 0 to refuse them
         #[arg(long, value_name = "DURATION", value_parser = Balancing::parse_hold)]
         hold: Option<u8>,
         /// The changes to the health check

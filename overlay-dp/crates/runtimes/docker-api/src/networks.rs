@@ -103,6 +103,8 @@ objects! {
         pub links: Vec<String>,
         /// `--driver-opt`
         pub driver_opts: Labels,
+        /// From Docker 28 on: networks with higher values come first, for the default route and for names.
+        pub gw_priority: i64,
         /// Empty while the container isn't running.
         #[serde(rename = "EndpointID")]
         pub endpoint_id: String,

@@ -9,6 +9,8 @@ use crate::object::{Labels, Named, objects};
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 /// The time between two health checks if the service doesn't say.
 const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
+/// The same within the start period.
+const DEFAULT_START_INTERVAL: Duration = Duration::from_secs(5);
 
 objects! {
     /// The part of a service that an update replaces.
@@ -269,6 +271,35 @@ impl ServiceSpec {
     pub fn is_job(&self) -> bool {
         self.mode.replicated_job.is_some() || self.mode.global_job.is_some()
     }
+
+    /// Whether Swarm may stop wanting tasks without a change of the service: they have finished, or no node fits.
+    pub fn may_run_out_of_tasks(&self) -> bool {
+        let policy = self.task_template.restart_policy.as_ref();
+        self.replicas().is_none()
+            || self.task_template.restart_condition() != "any"
+            || policy.is_some_and(|policy| policy.max_attempts > Some(0))
+    }
+}
+
+impl Healthcheck {
+    /// The time between two checks after the start period, or zero if this disables the check.
+    pub fn regular_interval(&self) -> Duration {
+        match self.interval {
+            _ if self.test == ["NONE"] => Duration::ZERO,
+            0 => DEFAULT_HEALTH_INTERVAL,
+            interval => duration(interval),
+        }
+    }
+
+    /// The time from a container's start to its first check with Docker 25 or later, or zero without a check.
+    pub fn time_to_first_check(&self) -> Duration {
+        let (regular, period) = (self.regular_interval(), duration(self.start_period));
+        match self.start_interval {
+            _ if regular.is_zero() || period.is_zero() => regular,
+            0 => DEFAULT_START_INTERVAL.min(period),
+            interval => duration(interval).min(period),
+        }
+    }
 }
 
 impl UpdateConfig {
@@ -313,11 +344,7 @@ impl TaskSpec {
     /// The time until the task's first regular health check. An image's own check is not known here.
     pub fn time_to_health(&self) -> Duration {
         let check = self.container_spec.healthcheck.as_ref();
-        match check.filter(|check| check.test != ["NONE"]) {
-            Some(check) if check.interval > 0 => duration(check.interval),
-            Some(_) => DEFAULT_HEALTH_INTERVAL,
-            None => Duration::ZERO,
-        }
+        check.map_or(Duration::ZERO, Healthcheck::regular_interval)
     }
 
     /// The time in which the task may fail its health checks.

@@ -133,6 +133,15 @@ impl ServiceTask {
         matches!(self.desired_state, TaskState::Shutdown | TaskState::Remove)
     }
 
+    /// Whether Swarm wants the task to run, or has yet to decide about its successor.
+    pub fn is_wanted(&self) -> bool {
+        match self.desired_state {
+            // That is the goal of a job's task.
+            TaskState::Complete => self.status.state != TaskState::Complete,
+            _ => self.desired_state <= TaskState::Running,
+        }
+    }
+
     /// Whether the task has ended, for any reason.
     pub fn has_ended(&self) -> bool {
         self.status.state > TaskState::Running

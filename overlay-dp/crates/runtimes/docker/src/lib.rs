@@ -59,8 +59,8 @@ use records::Store;
 use swarm::Swarm;
 pub use swarm::explain::{Explanation, HostModeTask};
 pub use swarm::{
-    StaleCopies, ingress_ports, local_tasks, network_refusals, promote, release_plugin,
-    service_label_mistakes, uninstall, with_stand_in, withdraw_driver,
+    StaleCopies, hold_warnings, ingress_ports, local_tasks, network_refusals, promote,
+    release_plugin, service_label_mistakes, uninstall, with_stand_in, withdraw_driver,
 };
 pub use wire::GENERIC;
 
@@ -361,11 +361,11 @@ impl Plugin {
             .addresses
             .get("ingress-sbox")
             .and_then(|all| all.iter().copied().find(IpAddr::is_ipv4));
-        let has_mappings = self.0.client.release().await? >= Some((29, 8));
+        let release = self.0.client.release().await?.unwrap_or_default();
         Ok(address.map(|address| Sandbox {
             bridge: found.ifname,
             address,
-            has_mappings,
+            release,
         }))
     }
 

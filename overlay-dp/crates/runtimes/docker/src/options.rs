@@ -13,11 +13,15 @@ use crate::{
     NETWORK_OPTION, VNI_OPTION, client,
 };
 
+/// The option of an endpoint for Compose's `interface_name`.
+pub(crate) const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 /// The prefix of Docker's own options.
 const DOCKER_PREFIX: &str = "com.docker.network.";
 /// As for Docker's overlay driver, this is the MTU of the underlay.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const VXLAN_OVERHEAD: u32 = 50;
+/// With Docker's overlay driver, tasks then have their VIP as an address.
+const DSR_OPTION: &str = "dsr";
 /// Options that Swarm adds by itself.
 const AUTOMATIC: [&str; 2] = [
     "com.docker.network.enable_ipv4",
@@ -130,6 +134,7 @@ impl Wanted {
                     }
                     _ => wanted.unsupported.push(format!("{key}={text}")),
                 },
+                DSR_OPTION => wanted.unsupported.push(key.to_owned()),
                 key if key.starts_with(DOCKER_PREFIX) && !AUTOMATIC.contains(&key) => {
                     wanted.unsupported.push(key.to_owned())
                 }

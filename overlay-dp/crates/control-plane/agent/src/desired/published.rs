@@ -68,6 +68,7 @@ impl Inputs<'_> {
             [range.host_port, range.host_ports().last.wrapping_add(1)]
                 .map(|port| (range.protocol, port))
         }));
+        let wants_tasks = service.swarm.iter().all(|swarm| swarm.wants_tasks());
         let mut published = Vec::new();
         for (index, range) in service.all_ports().enumerate() {
             let is_removed = index >= service.publish.len();
@@ -90,9 +91,9 @@ impl Inputs<'_> {
                     }
                     if let Some(tasks) = networks
                         .first()
-                        .filter(|_| is_published && ready.is_empty())
+                        .filter(|_| is_published && wants_tasks && ready.is_empty())
                     {
-                        tasks.hold(&port, &mut backends, &mut ready);
+                        tasks.lead_to_empty_list(&port, &mut backends, &mut ready);
                     }
                     published.push(PublishedPort {
                         port,
@@ -235,9 +236,15 @@ impl Tasks<'_> {
         lists
     }
 
-    /// Makes a TCP port without ready tasks lead to an empty list, so that the programs hold its connections.
-    fn hold(&self, port: &ServicePort, backends: &mut Vec<Backend>, lists: &mut ReadyTasks) {
-        if port.protocol != Protocol::Tcp || self.balancing.hold.is_none() {
+    /// Makes a TCP port without ready tasks lead to an empty list, so that the programs count its connections, and
+    /// refuse or hold them.
+    fn lead_to_empty_list(
+        &self,
+        port: &ServicePort,
+        backends: &mut Vec<Backend>,
+        lists: &mut ReadyTasks,
+    ) {
+        if port.protocol != Protocol::Tcp {
             return;
         }
         for is_ipv6 in [false, true] {
@@ -271,7 +278,7 @@ impl Tasks<'_> {
         };
         lists.entry((self.vni, at)).or_insert_with(|| PortTasks {
             is_sticky: self.balancing.sticky,
-            hold: self.balancing.hold.unwrap_or(0),
+            hold: self.balancing.hold,
             ..PortTasks::default()
         })
     }

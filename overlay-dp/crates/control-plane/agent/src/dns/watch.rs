@@ -67,6 +67,8 @@ struct Watched {
     governs_outside: bool,
     is_internal: bool,
     has_foreign_networks: bool,
+    /// Whether the container has changed Docker's order of its networks.
+    has_priorities: bool,
     /// Docker's names for the container's networks.
     network_names: Vec<String>,
     servers: Servers,
@@ -139,6 +141,7 @@ impl Watch {
             governs_outside: port.governs_outside(),
             is_internal: port.is_internal,
             has_foreign_networks: port.port.labels.foreign_networks().next().is_some(),
+            has_priorities: labels.networks.iter().any(|network| network.has_priority),
             network_names: labels
                 .networks
                 .iter()
@@ -187,6 +190,14 @@ impl Watch {
             port.links
                 .as_ref()
                 .is_none_or(|links| links.contains_key(alias))
+        })
+    }
+
+    /// Whether Docker searches the networks of the container with these ports in [the order that the names
+    /// imply](overlay_dns::Names::has_dockers_names).
+    pub fn has_usual_order(&self, ports: &[u32], are_known: impl Fn(&[String]) -> bool) -> bool {
+        self.any(ports, |port| {
+            !port.has_priorities && are_known(&port.network_names)
         })
     }
 

@@ -25,6 +25,8 @@ pub struct DockerNetwork {
     pub isolates_peers: bool,
     /// Whether it is a LAN, as with macvlan and ipvlan. All its peers are outside then.
     pub is_lan: bool,
+    /// Whether the container has given it a `gw-priority`, which changes Docker's order of the networks.
+    pub has_priority: bool,
     /// Its subnets.
     pub subnets: Vec<IpNetwork>,
     /// Its gateways. On a bridge, they are the host's addresses.

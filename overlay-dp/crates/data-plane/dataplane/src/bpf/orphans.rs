@@ -8,7 +8,8 @@ use overlay_common::layout::PORT_ROUTER;
 
 use super::Bpf;
 use super::inspector::reopen;
-use super::tracker::{now, reopen_queue};
+use super::tracker::reopen_queue;
+use crate::clock::now;
 
 /// A quota or the table is crowded if less than this fraction of it is free.
 const RESERVE_DIVISOR: u32 = 8;

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use anyhow::Result;
 use aya::Pod;
-use aya::maps::{HashMap, IterableMap as _, MapData, MapError, RingBuf};
+use aya::maps::{HashMap, IterableMap as _, MapData, MapError};
 use overlay_common::conntrack::Key;
 use overlay_common::layout::names;
-use overlay_common::redispatch::hold::{ACCEPTING, Hold, NOT_HELD};
-use overlay_common::redispatch::{ANSWER_TIMEOUT_MS, Event, Handshake, RefusalKey, UNDECIDED};
+use overlay_common::redispatch::hold::Hold;
+use overlay_common::redispatch::{Event, Handshake, RefusalKey, UNDECIDED};
 use overlay_core::datapath::Outcomes;
 use overlay_core::model::ip_addr;
 use parking_lot::Mutex;
 
-use super::{Bpf, tracker};
-use crate::clock::now_ms;
+use super::Bpf;
+use crate::clock;
 
 /// For how long a task counts as refusing, unless it accepts a connection.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
-/// For how long a handshake may still get another outcome than "unanswered". The programs' clock is coarse.
-const PENDING_MS: u32 = ANSWER_TIMEOUT_MS + 100;
+/// How far the programs' coarse clock may lag behind ours.
+const CLOCK_LAG_MS: u32 = 100;
 
 /// The programs' records of connections to services.
 pub struct Redispatch {
@@ -56,14 +56,6 @@ impl Bpf {
             unanswered: Mutex::default(),
         })
     }
-
-    /// Opens the queue of the connections that wait for another attempt.
-    ///
-    /// # Errors
-    /// Fails if the process has too many open files.
-    pub fn waiting_connections(&self) -> Result<RingBuf<MapData>> {
-        Ok(self.object.map(names::WAITING)?.try_into()?)
-    }
 }
 
 impl Redispatch {
@@ -85,22 +77,23 @@ impl Redispatch {
         let read =
             |service: &u32| anyhow::Ok(found(self.events.get(service, 0))?.unwrap_or_default());
         let opened = services.iter().map(read).collect::<Result<Vec<_>>>()?;
-        let now_ms = now_ms();
+        let now_ms = clock::now_ms();
         let handshakes = entries(&self.handshakes)?;
         let (mut pending, mut waiting) = (BTreeMap::<u32, i64>::new(), BTreeMap::new());
         for (_, handshake) in handshakes.iter().flatten() {
-            if (now_ms.wrapping_sub(handshake.began_ms) as i32) < PENDING_MS as i32 {
+            if handshake.is_pending(now_ms.wrapping_sub(CLOCK_LAG_MS)) {
                 *pending.entry(handshake.service).or_default() += 1;
-                if handshake.hold != NOT_HELD && handshake.winner == UNDECIDED {
+                if handshake.is_held != 0 && handshake.winner == UNDECIDED {
                     *waiting.entry(handshake.service).or_default() += 1;
                 }
             }
         }
         if !held.is_empty() {
-            // A service that keeps crashing has lost a task recently, but its outage is older.
+            let now = clock::now();
             for (key, since) in entries(&self.outages)?.into_iter().flatten() {
-                let is_over = |hold: &Hold| since != ACCEPTING && !hold.covers(since, now_ms);
-                held.retain(|service, hold| u64::from(*service) != key >> 32 || !is_over(hold));
+                held.retain(|service, hold| {
+                    u64::from(*service) != key >> 32 || !hold.has_expired(since, now)
+                });
             }
         }
         let (mut all, before) = (Vec::new(), std::mem::take(&mut *last));
@@ -134,7 +127,7 @@ impl Redispatch {
     pub fn refusals(&self) -> Result<Vec<Refusal>> {
         let all = entries(&self.refusals)?;
         let all = all.ok_or_else(|| anyhow::anyhow!("too many ports are refused: try again"))?;
-        let oldest = tracker::now().saturating_sub(REFUSAL_LIFETIME.as_secs() as u32);
+        let oldest = clock::now().saturating_sub(REFUSAL_LIFETIME.as_secs() as u32);
         let recent = all.into_iter().filter(|(_, time)| *time >= oldest);
         let refusal = |(key, _): (RefusalKey, u32)| Refusal {
             vni: key.vni,

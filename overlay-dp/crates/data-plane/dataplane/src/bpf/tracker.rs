@@ -11,7 +11,6 @@ use overlay_common::layout::names;
 use overlay_common::policy::{Direction, Filter, template};
 use overlay_common::wire::{PROTO_TCP, PROTO_UDP, ip16};
 use overlay_host::sockets::Socket;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::Bpf;
 use super::inspector::reopen;
@@ -237,11 +236,6 @@ pub(super) fn reopen_queue(queue: &MapData) -> Result<Queue<MapData, Ticket>> {
     Ok(Map::Queue(queue).try_into()?)
 }
 
-/// The clock of conntrack entries, in seconds.
-pub(super) fn now() -> u32 {
-    clock_gettime(ClockId::Monotonic).tv_sec as u32
-}
-
 /// The packets from `client` to `server`.
 pub(crate) fn flow(vni: u32, protocol: u8, client: SocketAddr, server: SocketAddr) -> FlowKey {
     FlowKey {
@@ -263,7 +257,7 @@ fn port_key(ifindex: u32) -> Key {
 fn entry(certainty: Certainty) -> Entry {
     Entry {
         state: State::ESTABLISHED.with(certainty),
-        last_seen: now().wrapping_sub(2),
+        last_seen: crate::clock::now().wrapping_sub(2),
         serial: Entry::UNCOUNTED,
         ..Entry::default()
     }

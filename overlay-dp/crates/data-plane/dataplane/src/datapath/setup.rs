@@ -104,11 +104,7 @@ pub async fn prepare(settings: Settings, host: &Netlink, uplink: &Uplink) -> Res
     bpf.set_socket(socket.xdp())?;
     let tables = Arc::new(TablesLock::new(Tables::new(settings.local)?));
     let dns = Arc::new(DnsQueue::new()?);
-    let queues = (
-        Arc::clone(&dns),
-        bpf.held_frames()?,
-        bpf.waiting_connections()?,
-    );
+    let queues = (Arc::clone(&dns), bpf.held_frames()?);
     let slow = SlowThread::start(socket, Arc::clone(&tables), queues, settings.flood)?;
     let config = Config {
         punt_ifindex: punt.near_ifindex,

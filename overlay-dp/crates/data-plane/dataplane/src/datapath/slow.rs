@@ -14,7 +14,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use aya::maps::{MapData, RingBuf};
 use crossbeam::queue::{ArrayQueue, SegQueue};
 use overlay_common::conntrack::Key;
 use overlay_common::counters::DropReason;
@@ -36,9 +35,7 @@ use super::setup::PUNT_FAR;
 use super::tables::SharedTables;
 use super::unanswered::{Asked, Unanswered};
 use crate::bpf::HeldFrames;
-use crate::slowpath::{
-    DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, Prompt, SlowPath,
-};
+use crate::slowpath::{DnsClient, EchoReply, FloodLimit, LEARNING, MdbEntry, Output, SlowPath};
 use crate::tables::MapUpdate;
 
 /// The name of the thread.
@@ -67,7 +64,7 @@ enum Command {
     HoldQueries,
     /// See [`SlowPath::host_returned`]. The host was away for so long.
     HostReturned(Duration),
-    /// See [`Prompt::Probe`].
+    /// See [`SlowPath::probe`].
     Probe(Key, Mac),
 }
 
@@ -118,7 +115,7 @@ impl SlowThread {
     pub fn start(
         socket: PuntSocket,
         tables: SharedTables,
-        (dns, held_frames, waiting): (Arc<DnsQueue>, HeldFrames, RingBuf<MapData>),
+        (dns, held_frames): (Arc<DnsQueue>, HeldFrames),
         flood: FloodLimit,
     ) -> Result<SlowThread> {
         let shared = Arc::new(Shared {
@@ -143,7 +140,6 @@ impl SlowThread {
         let worker = SlowWorker {
             held: Some(held),
             queries: HeldQueries::new(held_frames),
-            waiting,
             tables,
             shared: Arc::clone(&shared),
             slow: SlowPath::new(flood),
@@ -155,7 +151,7 @@ impl SlowThread {
         // Edge-triggered, so nobody has to read the eventfd. The loop checks everything before it
         // sleeps.
         let edge = EventFlags::IN | EventFlags::ET;
-        for (number, fd) in (0..).zip([socket.as_fd(), dns.wakeups(), worker.waiting.as_fd()]) {
+        for (number, fd) in (0..).zip([socket.as_fd(), dns.wakeups()]) {
             epoll::add(&epoll, fd, EventData::new_u64(number), edge)?;
         }
         let xdp = socket.xdp().map(|fd| fd.try_clone_to_owned()).transpose()?;
@@ -224,7 +220,7 @@ impl SlowThread {
         self.command(Command::HoldQueries);
     }
 
-    /// See [`Prompt::Probe`].
+    /// See [`SlowPath::probe`].
     pub fn probe(&self, connection: Key, peer: Mac) {
         self.command(Command::Probe(connection, peer));
     }
@@ -292,8 +288,6 @@ struct SlowWorker {
     /// Is closed by [`SlowThread::begin`].
     held: Option<mpsc::Receiver<()>>,
     queries: HeldQueries,
-    /// The keys of the connections that the programs hold.
-    waiting: RingBuf<MapData>,
     tables: SharedTables,
     shared: Arc<Shared>,
     slow: SlowPath,
@@ -355,12 +349,7 @@ impl SlowWorker {
                 Command::Announce(address) => self.slow.announce(address),
                 Command::HoldQueries => self.queries.begin(),
                 Command::HostReturned(away) => self.slow.host_returned(now.saturating_sub(away)),
-                Command::Probe(key, peer) => self.slow.prompt(Prompt::Probe(peer), key, now),
-            }
-        }
-        while let Some(record) = self.waiting.next() {
-            if let Some(key) = Key::from_bytes(&record) {
-                self.slow.prompt(Prompt::Retry, key, now);
+                Command::Probe(key, peer) => self.slow.probe(key, peer, now),
             }
         }
         let (rx, tx) = socket.split();

@@ -20,7 +20,7 @@ mod message;
 mod neighbour;
 mod pending;
 mod port;
-mod prompts;
+mod probes;
 mod query;
 mod reset;
 mod snoop;
@@ -47,8 +47,7 @@ use limit::Limiter;
 use overlay_core::model::ip_addr;
 use pending::{FrameSource, MissingEntry, PendingFrame, PendingFrames};
 use port::FromPort;
-pub use prompts::Prompt;
-use prompts::Prompts;
+use probes::Probes;
 pub use query::DnsClient;
 use snoop::Snooper;
 pub use snoop::{LEARNING, MdbEntry};
@@ -110,7 +109,7 @@ pub struct SlowPath {
     snooper: Snooper,
     holders: Holders,
     announcer: Announcer,
-    prompts: Prompts,
+    probes: Probes,
 }
 
 impl SlowPath {
@@ -122,7 +121,7 @@ impl SlowPath {
             snooper: Snooper::default(),
             holders: Holders::default(),
             announcer: Announcer::default(),
-            prompts: Prompts::default(),
+            probes: Probes::default(),
         }
     }
 
@@ -157,9 +156,9 @@ impl SlowPath {
         self.announcer.add(address);
     }
 
-    /// Sends a prompt for the connection with this key, after a short delay.
-    pub fn prompt(&mut self, prompt: Prompt, key: Key, now: Duration) {
-        self.prompts.add(prompt, key, now);
+    /// Probes the connection with this key in the name of its `peer`, after a short delay.
+    pub fn probe(&mut self, key: Key, peer: Mac, now: Duration) {
+        self.probes.add(key, peer, now);
     }
 
     /// Another host is back that may have missed everything since this time. Repeats what has
@@ -174,7 +173,7 @@ impl SlowPath {
             self.snooper.due(),
             self.holders.due(),
             self.announcer.due(),
-            self.prompts.due(),
+            self.probes.due(),
         ];
         all.into_iter().flatten().min()
     }
@@ -184,14 +183,14 @@ impl SlowPath {
         self.snooper.is_due(tables, now) || self.due().is_some_and(|due| due <= now)
     }
 
-    /// Sends what is due: membership queries, probes for floating addresses, announcements and prompts.
+    /// Sends what is due: membership queries, probes for floating addresses, announcements and probes.
     /// Removes members that haven't answered.
     pub fn tick(&mut self, tables: &Tables, now: Duration, out: &mut impl Output) {
         let mut sink = Sink { tables, out };
         self.snooper.tick(now, &mut sink);
         self.holders.tick(now, &mut sink);
         self.announcer.tick(now, &mut sink);
-        self.prompts.tick(now, &mut sink);
+        self.probes.tick(now, &mut sink);
     }
 
     /// Which ports have joined which groups, sorted by network and group.

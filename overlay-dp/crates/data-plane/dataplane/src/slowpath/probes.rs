@@ -1,11 +1,12 @@
-//! Segments that the agent sends by itself, to move a TCP connection on while its client is silent.
+//! Invalid acknowledgements that the agent sends to a container, in the name of a peer that may be gone.
+//!
+//! The container answers (RFC 9293 section 3.10.7.4), and so reveals the sequence number that a reset needs.
 
 use core::time::Duration;
 use std::collections::{HashSet, VecDeque};
 
-use overlay_common::conntrack::tcp::{ACK, RST};
+use overlay_common::conntrack::tcp::ACK;
 use overlay_common::conntrack::{FlowKey, Key};
-use overlay_common::punt::Kind;
 use overlay_common::wire::{Family, Mac, unmap_v4};
 
 use super::Output;
@@ -14,38 +15,28 @@ use super::emit::{FOR_TASK, Sink};
 use super::message::{self, IpPair};
 use super::reset;
 
-/// How long a held connection waits for its next attempt.
+/// How long a probe waits, so that the programs' maps no longer have the peer when the answer comes.
 const DELAY: Duration = Duration::from_millis(200);
 
-/// What is sent for a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Prompt {
-    /// A refusal for the programs, which turn it into the [held](overlay_common::redispatch::hold) SYN.
-    Retry,
-    /// An invalid acknowledgement from the peer with this MAC. The container answers it (RFC 9293 section
-    /// 3.10.7.4), and so reveals the sequence number that a reset needs if the peer is gone.
-    Probe(Mac),
-}
-
-/// A prompt for the flow that a port sends.
-type Job = (Prompt, u32, FlowKey);
+/// The peer's MAC, a port, and the flow that this port sends.
+type Job = (Mac, u32, FlowKey);
 
 #[derive(Debug, Default)]
-pub(super) struct Prompts {
+pub(super) struct Probes {
     /// Each with the time at which it is due.
     queue: VecDeque<(Duration, Job)>,
     queued: HashSet<Job>,
     next_batch: Duration,
 }
 
-impl Prompts {
-    pub fn add(&mut self, prompt: Prompt, Key { port, flow, .. }: Key, now: Duration) {
-        if self.queued.insert((prompt, port, flow)) {
-            self.queue.push_back((now + DELAY, (prompt, port, flow)));
+impl Probes {
+    pub fn add(&mut self, Key { port, flow, .. }: Key, peer: Mac, now: Duration) {
+        if self.queued.insert((peer, port, flow)) {
+            self.queue.push_back((now + DELAY, (peer, port, flow)));
         }
     }
 
-    /// When [`Prompts::tick`] is due next.
+    /// When [`Probes::tick`] is due next.
     pub fn due(&self) -> Option<Duration> {
         self.queue.front().map(|(due, _)| self.next_batch.max(*due))
     }
@@ -66,20 +57,22 @@ impl Prompts {
     }
 }
 
-fn send((prompt, ifindex, flow): Job, sink: &mut Sink<'_, impl Output>) {
+fn send((peer, ifindex, flow): Job, sink: &mut Sink<'_, impl Output>) {
     let Some(port) = sink.tables.port_entry(ifindex) else {
         return;
-    };
-    let (kind, flags, src) = match prompt {
-        Prompt::Retry => ((Kind::ToRedispatch, None), RST, port.mac),
-        Prompt::Probe(mac) => (FOR_TASK, ACK, mac),
     };
     let ends = match Family::of(&flow.dst) {
         Family::V4 => IpPair::V4(unmap_v4(&flow.dst), unmap_v4(&flow.src)),
         Family::V6 => IpPair::V6(flow.dst, flow.src),
     };
-    let (head, body) = reset::answer(flow.ports, flags, (0, 0));
-    sink.write_marked(kind, ifindex, port.vni, ends.frame_len(&body), |frame| {
-        message::write(frame, (port.mac, src), ends, head, &body);
-    });
+    let (head, body) = reset::answer(flow.ports, ACK, (0, 0));
+    sink.write_marked(
+        FOR_TASK,
+        ifindex,
+        port.vni,
+        ends.frame_len(&body),
+        |frame| {
+            message::write(frame, (port.mac, peer), ends, head, &body);
+        },
+    );
 }

@@ -282,7 +282,7 @@ impl Tables {
         port.is_some_and(|port| port.floating.contains(ip))
     }
 
-    /// The services that have lost their last task within their time for holding, by identity.
+    /// The services that are to be held and lack ready tasks, by identity.
     pub fn held_services(&self) -> BTreeMap<u32, Hold> {
         let nets = self.nets.values();
         nets.flat_map(|net| net.services.held()).collect()

@@ -14,7 +14,7 @@ use super::claims::Owner;
 use super::record::Record;
 use super::task_list::{PortTasks, PublishedAt, Slots};
 use super::updates::MapUpdate;
-use crate::maglev;
+use crate::{clock, maglev};
 
 #[derive(Debug)]
 pub(super) struct Services {
@@ -37,7 +37,7 @@ struct Service {
     /// VTEPs, and one that was replaced beside its successor.
     backends: Backends,
     balancing: Balancing,
-    /// The slots of each VIP that has backends, or whose connections are held.
+    /// The slots of each VIP.
     tables: BTreeMap<Ip16, Slots>,
 }
 
@@ -245,11 +245,7 @@ impl Services {
             Some(tasks) => {
                 let before = self.ports.get(&at).filter(|(owner, ..)| owner == service);
                 let before = before.map(|(.., slots)| slots);
-                now = Slots::of_port(service, tasks).holding(
-                    tasks.hold,
-                    self.has_external_readiness,
-                    before,
-                );
+                now = Slots::of_port(service, tasks).holding(tasks.hold, before, clock::now());
                 let port = (service.to_owned(), tasks.clone(), now.clone());
                 self.ports.insert(at, port)
             }
@@ -274,7 +270,8 @@ impl Services {
             all.flat_map(|(name, service)| service.tables.values().map(move |slots| (name, slots)));
         let of_ports = self.ports.values().map(|(name, _, slots)| (name, slots));
         let all = of_vips.chain(of_ports);
-        all.filter_map(|(name, slots)| Some((identity(name), slots.held()?)))
+        all.filter(|(_, slots)| !slots.has_tasks())
+            .filter_map(|(name, slots)| Some((identity(name), slots.hold()?)))
     }
 
     /// All slots. The iterator shares the tables, and so is cheap to create.
@@ -312,12 +309,12 @@ impl Services {
             .values()
             .flat_map(|record| record.ips.iter().map(move |(vip, _)| (*vip, record)));
         let slots = |(vip, record)| {
-            Some((
+            (
                 vip,
-                slots(name, (vip, record), service, has_external_readiness)?,
-            ))
+                slots(name, (vip, record), service, has_external_readiness),
+            )
         };
-        let now: BTreeMap<Ip16, Slots> = vips.filter_map(slots).collect();
+        let now: BTreeMap<Ip16, Slots> = vips.map(slots).collect();
         let (mut updates, none) = (Vec::new(), Slots::default());
         let gone = service.tables.keys().filter(|vip| !now.contains_key(*vip));
         for vip in now.keys().chain(gone) {
@@ -340,14 +337,13 @@ fn key(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// The slots of a VIP of the service `name`, if a ready backend has an address of its family or
-/// connections are held.
+/// The slots of a VIP of the service `name`. With an empty list, the programs refuse connections without the agent.
 fn slots(
     name: &str,
     (vip, claims): (Ip16, &Record),
     service: &Service,
     has_external_readiness: bool,
-) -> Option<Slots> {
+) -> Slots {
     let fits = |ip: &&Ip16| Family::of(ip) == Family::of(&vip);
     let peer = |((mac, vtep, _), backend): (&(MacAddr, Ip16, u64), &Backend)| {
         let ip = backend
@@ -397,12 +393,12 @@ fn slots(
         first.port = STICKY;
     }
     let list = (&[&peers[..], &standby].concat()[..], peers.len());
-    let (hold, before) = (
-        service.balancing.hold.unwrap_or(0),
-        service.tables.get(&vip),
-    );
     let slots = Slots::new(table, list, name, service.balancing.sticky);
-    (!peers.is_empty() || hold > 0).then(|| slots.holding(hold, has_external_readiness, before))
+    slots.holding(
+        service.balancing.hold,
+        service.tables.get(&vip),
+        clock::now(),
+    )
 }
 
 fn is_link_local(ip: &Ip16) -> bool {

@@ -3,15 +3,17 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_common::redispatch::hold::{self, Hold};
-use overlay_common::redispatch::tasks::{CAPACITY, FIRST_SLOT, HEAD_SLOT, Head, name_of_port};
+use overlay_common::redispatch::hold::Hold;
+use overlay_common::redispatch::tasks::{
+    CAPACITY, FIRST_SLOT, HEAD_SLOT, HOLD_SLOT, Head, name_of_port,
+};
 use overlay_common::service::{Peer, SLOTS, SlotKey};
 use overlay_common::wire::{Family, Ip16, PROTO_TCP, PROTO_UDP, ip16};
 use overlay_core::model::Protocol;
 use overlay_core::policy::identity;
 
 use super::updates::MapUpdate;
-use crate::{clock, maglev};
+use crate::maglev;
 
 /// A service's published port, or its range that begins there, in one address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +37,8 @@ pub struct PortTasks {
     pub preferred: Vec<IpAddr>,
     /// Those that only get the connections which all preferred tasks have failed.
     pub standby: Vec<IpAddr>,
-    /// For how many seconds connections are held while no task accepts them.
-    pub hold: u8,
+    /// For how many seconds connections are held while no task accepts them, if at all.
+    pub hold: Option<u8>,
 }
 
 /// The slots that have the same address in their keys, sorted. Clones share them.
@@ -100,38 +102,36 @@ impl Slots {
         )
     }
 
-    /// Makes the programs hold connections. `before` are the slots that these replace.
-    pub fn holding(
-        mut self,
-        seconds: u8,
-        begins_with_refusal: bool,
-        before: Option<&Slots>,
-    ) -> Slots {
-        let before = before.and_then(|slots| slots.get(HEAD_SLOT));
-        if let Some((_, head)) = Arc::make_mut(&mut self.0)
-            .last_mut()
-            .filter(|_| seconds > 0)
-        {
-            let lost_ms = match before {
-                Some(before) if hold::is_empty(head) && !hold::is_empty(before) => clock::now_ms(),
-                Some(before) => Hold::read(before).lost_ms,
-                None => 0,
-            };
-            Hold {
-                seconds,
-                begins_with_refusal,
-                lost_ms,
-            }
-            .write(head);
+    /// Makes the programs hold connections for so many `seconds`. `before` are the slots that these replace.
+    pub fn holding(self, seconds: Option<u8>, before: Option<&Slots>, now: u32) -> Slots {
+        let Some((seconds, (head, rest))) = seconds.zip(self.0.split_last()) else {
+            return self;
+        };
+        let mut hold = before.and_then(Slots::hold).unwrap_or_default();
+        let is_same = before.is_some_and(|before| before.tasks().eq(self.tasks()));
+        if hold.seconds == 0 || !is_same {
+            hold.recovered = hold.recovery(now);
+            hold.ready_since = if self.has_tasks() { now } else { 0 };
         }
-        self
+        hold.seconds = seconds.into();
+        Slots(
+            [rest, &[(HOLD_SLOT, hold.to_slot()), *head]]
+                .concat()
+                .into(),
+        )
     }
 
-    /// How connections are held, if the list has lately lost its last task.
-    pub fn held(&self) -> Option<Hold> {
-        let empty = self.get(HEAD_SLOT).filter(|head| hold::is_empty(head));
-        let hold = empty.map(Hold::read);
-        hold.filter(|hold| hold.covers(hold.lost_ms, clock::now_ms()))
+    /// How connections are held, if at all.
+    pub fn hold(&self) -> Option<Hold> {
+        self.get(HOLD_SLOT).map(Hold::from_slot)
+    }
+
+    pub fn has_tasks(&self) -> bool {
+        self.get(FIRST_SLOT).is_some()
+    }
+
+    fn tasks(&self) -> impl Iterator<Item = &Peer> {
+        (FIRST_SLOT..).map_while(|slot| self.get(slot))
     }
 
     pub fn get(&self, slot: u32) -> Option<&Peer> {
@@ -201,6 +201,28 @@ mod tests {
         };
         let peers = Vec::from_iter(tasks.iter().map(peer));
         Slots::new(Vec::new(), (&peers, peers.len()), "web", false)
+    }
+
+    #[test]
+    fn only_a_successor_that_stays_for_the_limit_ends_an_outage() {
+        let (mut slots, began) = (list(&[1]).holding(Some(30), None, 1), 100);
+        let mut change = |tasks: &[u8], now| {
+            slots = list(tasks).holding(Some(30), Some(&slots), now);
+            slots.hold().unwrap()
+        };
+        let lost = change(&[], began);
+        assert!(!lost.has_expired(began, 130) && lost.has_expired(began, 131));
+        assert!(change(&[2], 120).has_expired(began, 140));
+        assert!(change(&[], 145).has_expired(began, 900), "it has crashed");
+        assert!(change(&[3], 1000).has_expired(began, 1030));
+        let unchanged = change(&[3], 1020);
+        assert!(!unchanged.has_expired(began, 1031));
+        assert!(
+            unchanged.has_expired(1040, 2000),
+            "it has stopped listening"
+        );
+        change(&[], 2000);
+        assert!(!change(&[4], 2005).has_expired(began, 2006));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use overlay_common::layout::{
     Config, FdbEntry, FdbKey, NeighbourEntry, NeighbourKey, NetworkEntry, PortEntry, VtepEntry,
 };
 use overlay_common::policy::{Filter, RuleKey, Rules};
-use overlay_common::redispatch::hold::{ACCEPTING, Hold};
-use overlay_common::redispatch::tasks::{FIRST_SLOT, HEAD_SLOT, Head};
+use overlay_common::redispatch::hold::Hold;
+use overlay_common::redispatch::tasks::{FIRST_SLOT, HEAD_SLOT, HOLD_SLOT, Head};
 use overlay_common::redispatch::{Answer, Event, Handshake, Handshakes, Mark, UNDECIDED};
 use overlay_common::service::{self, SlotKey, Slots};
 use overlay_common::source_port::{Socket, Sockets};
@@ -45,6 +45,7 @@ pub struct Service {
     /// The tasks, and the head of the list with each number of them.
     peers: Vec<Peer>,
     heads: Vec<Peer>,
+    hold: Option<Peer>,
     /// The entries of each task's MAC, before and after another service's task has got its address.
     places: Vec<[FdbEntry; 2]>,
     neighbours: Vec<NeighbourEntry>,
@@ -71,6 +72,13 @@ impl Maps {
             now_ms: 1,
             ..Maps::default()
         }
+    }
+
+    /// Whether the connection has been held.
+    pub fn is_held(&self) -> bool {
+        self.handshake
+            .borrow()
+            .is_some_and(|handshake| handshake.is_held != 0)
     }
 }
 
@@ -132,6 +140,7 @@ impl Service {
             is_sticky,
             peers: (0..tasks).map(peer).collect(),
             heads: (0..=tasks.into()).map(head).collect(),
+            hold: None,
             places: (0..tasks).map(place).collect(),
             neighbours: (0..tasks)
                 .map(|task| NeighbourEntry {
@@ -147,10 +156,9 @@ impl Service {
     pub fn holding(mut self) -> Service {
         let hold = Hold {
             seconds: 120,
-            begins_with_refusal: true,
-            lost_ms: 0,
+            ..Hold::default()
         };
-        self.heads.iter_mut().for_each(|head| hold.write(head));
+        self.hold = Some(hold.to_slot());
         self
     }
 
@@ -283,8 +291,8 @@ impl Handshakes for Host<'_> {
         self.maps.handshake.take();
     }
 
-    fn outage(&self, _: u64) -> Option<u32> {
-        Some(ACCEPTING)
+    fn is_served(&self, _: u64) -> bool {
+        true
     }
 
     fn take_turn(&self, _: u64, _: u32) -> u32 {
@@ -316,6 +324,7 @@ impl Slots for Host<'_> {
             .filter(|peer| Some(peer.ip[15]) != self.maps.ended);
         match key.slot() {
             HEAD_SLOT => heads.get(ready.count()),
+            HOLD_SLOT => self.service.hold.as_ref(),
             slot @ FIRST_SLOT.. => ready.nth((slot - FIRST_SLOT) as usize),
             _ => ready.next().filter(|_| *mark == 0 || *is_sticky),
         }

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, HashSet};
 
 use overlay_common::conntrack::tcp::{ACK, RST, SYN};
 use overlay_common::conntrack::timeout::TRANSIENT;
-use overlay_common::redispatch::hold::WAITING;
 use overlay_common::redispatch::{Answer, UNDECIDED};
 
 use host::{CLIENT, Host, Maps, Segment, Service, Tuple, digest};
@@ -67,7 +66,7 @@ struct World {
     wire: Vec<Packet>,
     /// Whether a reset of an earlier connection has passed the host since the current one began.
     has_stray_reset: bool,
-    /// Whether the host has passed a refusal on to the client.
+    /// Whether the host has passed a refusal on to the client, or has held the connection instead.
     has_refusal: bool,
 }
 
@@ -199,7 +198,10 @@ impl World {
                     let syn = segment(SYN, got.acknowledged - 1, 0);
                     Some((Link::ToTask(host.send(syn)?), syn))
                 }
-                Answer::Unrelated | Answer::Late | Answer::Denial => None,
+                Answer::Unrelated | Answer::Late | Answer::Denial => {
+                    self.has_refusal |= self.maps.is_held();
+                    None
+                }
             },
             Link::ToTask(tuple) => Some((Link::FromTask(tuple), self.serve(tuple, got, refuses)?)),
             Link::ToClient => Some((Link::FromClient, self.connect(got)?)),
@@ -262,13 +264,8 @@ impl World {
         }
         let is_first = self.budget.reconnections == whole.reconnections;
         if is_quiet && is_first && self.maps.ended.is_none() {
-            let is_held = self
-                .maps
-                .handshake
-                .borrow()
-                .is_some_and(|it| it.hold == WAITING);
             assert!(
-                self.client != Client::Opening || is_held,
+                self.client != Client::Opening || self.maps.is_held(),
                 "the client gets no answer"
             );
         }
@@ -438,7 +435,6 @@ fn the_client_uses_its_port_again() {
     );
 }
 
-/// The agent's attempts are the same to the host as retransmissions.
 #[test]
 fn connections_are_held_and_resumed() {
     for (tasks, faults, is_published) in [(1, 1, false), (1, 1, true), (2, 0, false)] {
@@ -463,4 +459,18 @@ fn connections_are_held_and_resumed() {
             },
         );
     }
+}
+
+#[test]
+fn a_services_own_task_is_not_held() {
+    let service = &Service::new(1, 0, false, false).holding();
+    let host = Host {
+        service,
+        maps: &Maps::starting(),
+    };
+    let task = host.send(segment(SYN, 100, 0)).unwrap();
+    assert_eq!(
+        host.receive(task, segment(REFUSAL, 0, 101)),
+        Answer::Deliver
+    );
 }

@@ -47,11 +47,11 @@ fn shares(contents: &MapContents) -> Vec<(Ip16, usize)> {
             *shares.entry(peer.ip).or_insert(0) += 1;
         }
     }
-    // The list has the same tasks, and a head.
+    // The list has the same tasks. Even without any, it has a head.
     let listed =
         (FIRST_SLOT..).map_while(|slot| contents.slots.get(&SlotKey::new(1, ip16(vip()), slot)));
     assert!(listed.map(|task| task.ip).eq(shares.keys().copied()));
-    let list = shares.len() + usize::from(!shares.is_empty());
+    let list = shares.len() + 1;
     assert_eq!(shares.values().sum::<usize>() + list, contents.slots.len());
     shares.into_iter().collect()
 }
@@ -149,7 +149,7 @@ fn a_port_becomes_a_backend_while_it_carries_traffic() {
         assert!(!updates.iter().any(breaks), "{updates:?}");
         let is_backend = maps.ports[&7].flags & PORT_BACKEND != 0;
         assert_eq!(is_backend, service.is_some());
-        assert_eq!(maps.slots.is_empty(), service != Some("web"));
+        assert_eq!(shares(&maps).is_empty(), service != Some("web"));
     }
 }
 
@@ -191,7 +191,7 @@ fn an_endpoint_that_moves_is_a_backend_all_the_time() {
     tables.endpoint_down(hosts[0], &task(2, Some("web")));
     assert_eq!(shares(&tables.snapshot()).len(), 1);
     tables.endpoint_down(hosts[1], &task(2, Some("web")));
-    assert_eq!(tables.snapshot().slots.len(), 0);
+    assert_eq!(shares(&tables.snapshot()).len(), 0);
 }
 
 /// Where the host redirects connections, any container may be asked by way of another address.

@@ -19,7 +19,8 @@ impl ServiceName<'_> {
     /// guess then. `seed` is random, and orders the addresses.
     pub fn correct(&self, dockers: Option<&[u8]>, seed: u64) -> Option<Vec<u8>> {
         let Some(response) = dockers else {
-            let ready = self.only_reading().map(|reading| &reading.ready);
+            let only = self.only_reading().filter(|_| self.keeper().is_none());
+            let ready = only.map(|reading| &reading.ready);
             return Some(self.encode(ready.or_else(|| self.waiting())?, seed));
         };
         if !self.is_for_ipv4() || is_truncated(response) {
@@ -30,6 +31,9 @@ impl ServiceName<'_> {
                 .into_iter()
                 .map(|(ip, _)| ip),
         );
+        if let Some(keeper) = listed.first().and_then(|ip| self.keeper_before(*ip)) {
+            return Some(self.encode(keeper.addresses(), seed));
+        }
         let mut ips = listed.clone();
         ips.retain(|ip| !self.is_obsolete(*ip));
         let reading = if ips.is_empty() {
@@ -64,7 +68,17 @@ impl ServiceName<'_> {
             && !self.readings.is_empty()
             && addresses_in(self.question, response)
                 .iter()
-                .any(|(ip, _)| self.is_obsolete(*ip))
+                .any(|(ip, _)| self.is_obsolete(*ip) || self.keeper_before(*ip).is_some())
+    }
+
+    /// The [keeper](ServiceName::keeper) of the name, if Docker has passed over its network to one with this address.
+    fn keeper_before(&self, ip: IpAddr) -> Option<&Reading<'_>> {
+        let (place, keeper) = self.keeper()?;
+        let answered = self
+            .readings
+            .iter()
+            .position(|reading| reading.contains(ip))?;
+        (answered > place).then_some(keeper)
     }
 
     /// The reading that Docker has answered with these addresses. A container may have an alias that looks like
@@ -84,12 +98,8 @@ impl ServiceName<'_> {
     /// The readings in the network that has these addresses.
     fn readings_at(&self, ips: &BTreeSet<IpAddr>) -> impl Iterator<Item = &Reading<'_>> {
         let first = ips.first().copied();
-        self.readings.iter().filter(move |reading| {
-            let network = reading.zone.network.as_ref();
-            network
-                .zip(first)
-                .is_some_and(|(network, ip)| network.subnet.contains(ip))
-        })
+        let all = self.readings.iter();
+        all.filter(move |reading| first.is_some_and(|ip| reading.contains(ip)))
     }
 
     /// The first reading with ready tasks, unless the order of the networks would decide between different services.

@@ -31,6 +31,8 @@ pub(crate) struct SwarmNames {
     aliases: BTreeMap<(Vni, String), BTreeSet<String>>,
     /// The VIPs of the services for which Swarm wants a task, by the service's name in lower case.
     vips: BTreeMap<String, BTreeMap<Vni, IpAddr>>,
+    /// The names that ready tasks of these services have had, each with its network. Only they outlast the tasks.
+    established: BTreeMap<String, BTreeSet<(Vni, String)>>,
     /// The services whose tasks have names before they are healthy, likewise.
     resolving_unready: BTreeSet<String>,
     /// The hosts whose agents are down. Docker knows better which of their tasks still run.
@@ -44,6 +46,8 @@ pub struct ServiceName<'a> {
     pub(crate) question: &'a Question,
     /// The ways to read the name in the client's networks. Docker tries the whole name first.
     readings: Vec<Reading<'a>>,
+    /// Whether Docker tries the networks in the order of the readings, too.
+    is_ordered: bool,
 }
 
 /// A name in one network.
@@ -58,8 +62,8 @@ struct Reading<'a> {
     ready: BTreeSet<IpAddr>,
     /// All addresses that Docker may list for the tasks that have it, and that Swarm has not withdrawn.
     owned: BTreeSet<IpAddr>,
-    /// What the name stands for while Docker lacks it and no task is ready: the VIPs of services that wait for a task,
-    /// or a task that has names before it is healthy.
+    /// What the name stands for while Docker lacks it and no task is ready: the VIPs of services whose tasks Swarm
+    /// replaces, or a task that has names before it is healthy.
     waiting: BTreeSet<IpAddr>,
     /// The VIPs that Swarm has taken from these tasks.
     replaced: BTreeSet<IpAddr>,
@@ -92,6 +96,15 @@ impl Names {
         })
     }
 
+    /// Whether `dockers`, Docker's names for a client's networks, include the cluster's name for each of Swarm's.
+    pub fn has_dockers_names(&self, networks: &[Vni], dockers: &[String]) -> bool {
+        let ours = networks
+            .iter()
+            .filter_map(|vni| self.zone(*vni)?.network.as_ref());
+        ours.filter(|network| network.is_swarm())
+            .all(|network| dockers.contains(&network.name))
+    }
+
     /// Replaces the copy of one of Swarm's services.
     pub fn swarm_service_set(
         &mut self,
@@ -113,6 +126,7 @@ impl Names {
             Some(copy) => self.swarm.vips.insert(service.clone(), copy.vips.clone()),
             None => self.swarm.vips.remove(&service),
         };
+        self.reconcile_established(&service, before, after);
         if after.is_some_and(|copy| copy.resolves_unready) {
             self.swarm.resolving_unready.insert(service.clone());
         } else {
@@ -122,9 +136,45 @@ impl Names {
             self.set_vip_owner(*vni, *vip, service.clone());
         }
     }
+
+    /// Forgets the names that a service has given up, and adds those of its tasks, which may be known before it.
+    fn reconcile_established(
+        &mut self,
+        service: &str,
+        before: Option<&SwarmService>,
+        after: Option<&SwarmService>,
+    ) {
+        let mut names = self.swarm.established.remove(service).unwrap_or_default();
+        let is_same = |copy: &&SwarmService| {
+            before.is_none_or(|before| before.matches_id(copy.id.as_deref()))
+        };
+        let Some(copy) = after.filter(is_same).filter(|copy| copy.wants_tasks()) else {
+            return;
+        };
+        let zones = copy.vips.keys().filter_map(|vni| self.zone(*vni));
+        let tasks = zones.flat_map(|zone| tasks_in_service(zone, service));
+        names.extend(tasks.flat_map(|(_, task)| names_of_ready(task)));
+        names.retain(|(vni, name)| {
+            copy.vips.contains_key(vni)
+                && self
+                    .swarm
+                    .services_called(*vni, name)
+                    .any(|owner| owner == service)
+        });
+        self.swarm.established.insert(service.to_owned(), names);
+    }
 }
 
 impl SwarmNames {
+    /// Records the names of an endpoint, if it is a ready task.
+    pub(crate) fn observe(&mut self, endpoint: &Endpoint) {
+        let service = endpoint.service.as_deref().map(str::to_ascii_lowercase);
+        if let Some(service) = service.filter(|service| self.vips.contains_key(service)) {
+            let names = self.established.entry(service).or_default();
+            names.extend(names_of_ready(endpoint));
+        }
+    }
+
     /// The services whose latest specs have a name.
     fn services_called<'a>(&'a self, vni: Vni, name: &'a str) -> impl Iterator<Item = &'a str> {
         let aliased = self
@@ -137,7 +187,12 @@ impl SwarmNames {
 
     /// See [`Reading::waiting`]. A service's own name takes precedence over other services' aliases.
     fn waiting_addresses(&self, zone: &Zone, vni: Vni, name: &str) -> BTreeSet<IpAddr> {
-        let vip_of = |service: &str| self.vips.get(service)?.get(&vni).copied();
+        let vip_of = |service: &str| {
+            self.established
+                .get(service)?
+                .get(&(vni, name.to_owned()))?;
+            self.vips.get(service)?.get(&vni).copied()
+        };
         if let Some(vip) = vip_of(name) {
             return [vip].into();
         }
@@ -187,7 +242,29 @@ impl<'a> ServiceName<'a> {
             names,
             question,
             readings,
+            is_ordered: false,
         })
+    }
+
+    /// Says that Docker tries the client's networks by their names, and internal ones last. A service then keeps
+    /// its name from the services of later networks, also while Docker knows none of its tasks.
+    pub fn assume_usual_order(&mut self) {
+        self.readings.sort_by_key(|reading| {
+            let network = reading.zone.network.as_ref();
+            (
+                reading.is_qualified,
+                network.map(|network| (network.internal, &network.name)),
+            )
+        });
+        self.is_ordered = true;
+    }
+
+    /// The first reading that has the name, if it keeps that name without ready tasks, and the order is known.
+    fn keeper(&self) -> Option<(usize, &Reading<'_>)> {
+        let mut all = self.readings.iter().enumerate().filter(|_| self.is_ordered);
+        let first =
+            all.find(|(_, reading)| !reading.ready.is_empty() || !reading.waiting.is_empty());
+        first.filter(|(_, reading)| !reading.waiting.is_empty())
     }
 
     /// The version of the names that this was read from.
@@ -202,8 +279,11 @@ impl<'a> ServiceName<'a> {
             .any(|reading| !reading.owned.is_empty() || !reading.waiting.is_empty())
     }
 
-    /// See [`Reading::waiting`].
+    /// What the name stands for while Docker lacks it: see [`Reading::waiting`].
     fn waiting(&self) -> Option<&BTreeSet<IpAddr>> {
+        if let Some((_, keeper)) = self.keeper() {
+            return Some(keeper.addresses());
+        }
         let has_ready = self
             .readings
             .iter()
@@ -249,7 +329,10 @@ impl<'a> ServiceName<'a> {
             .iter()
             .filter(|reading| !reading.owned.is_empty());
         let only = found.next().filter(|_| found.next().is_none())?;
-        (!only.ready.is_empty() && self.readings.iter().all(is_known)).then_some(only)
+        let is_first = self
+            .keeper()
+            .is_none_or(|(_, keeper)| keeper.vni == only.vni);
+        (is_first && !only.ready.is_empty() && self.readings.iter().all(is_known)).then_some(only)
     }
 
     /// Whether an address leads to a task that has the name, and that Swarm has not withdrawn.
@@ -277,6 +360,21 @@ impl<'a> ServiceName<'a> {
 }
 
 impl<'a> Reading<'a> {
+    /// What the name stands for in this network.
+    fn addresses(&self) -> &BTreeSet<IpAddr> {
+        if self.ready.is_empty() {
+            &self.waiting
+        } else {
+            &self.ready
+        }
+    }
+
+    /// Whether an address is in this network.
+    fn contains(&self, ip: IpAddr) -> bool {
+        let network = self.zone.network.as_ref();
+        network.is_some_and(|network| network.subnet.contains(ip))
+    }
+
     fn endpoint_at(&self, ip: IpAddr) -> Option<&'a Endpoint> {
         self.zone.endpoint(self.zone.at(ip)?.first()?)
     }
@@ -343,6 +441,14 @@ fn tasks_in_service<'a>(
     tasks.filter(|(_, task)| {
         Health::of(task) != Health::Withdrawn && (!task.unready || task.task_spec.is_some())
     })
+}
+
+/// The names that a task gives to its service, in lower case and with their network. It has none unless it is ready.
+fn names_of_ready(task: &Endpoint) -> impl Iterator<Item = (Vni, String)> {
+    let aliases = task.task_spec.iter().flat_map(|spec| &spec.aliases);
+    let all = task.service.iter().chain(aliases);
+    all.filter(|_| Health::of(task) == Health::Passing)
+        .map(|name| (task.vni, name.to_ascii_lowercase()))
 }
 
 /// Whether a task's own spec gives its service a name.

@@ -50,12 +50,12 @@ fn swarm(tasks: &[Endpoint]) -> Names {
 fn respond(
     names: &Names,
     name: &str,
-    with: impl Fn(&ServiceName<'_>, &Question) -> Option<Vec<u8>>,
+    with: impl Fn(&mut ServiceName<'_>, &Question) -> Option<Vec<u8>>,
 ) -> Vec<u32> {
     let question = Question::for_addresses(&format!("{name}.")).remove(0);
     let service = ServiceName::find(names, &[vni(1), vni(2)], &question, |name| name == "linked");
     let response = service
-        .and_then(|service| with(&service, &question))
+        .and_then(|mut service| with(&mut service, &question))
         .unwrap_or_default();
     let found = addresses_in(&question, &response);
     (100..1000)
@@ -65,14 +65,25 @@ fn respond(
 
 fn corrected(names: &Names, name: &str, dockers: &[u32]) -> Vec<u32> {
     respond(names, name, |service, question| {
-        let mut message = Message::from_vec(&question.to_vec()).unwrap();
-        for number in dockers {
-            let name = message.queries[0].name().clone();
-            message.add_answer(Record::from_rdata(name, 600, ip(*number).into()));
-        }
-        let response = message.to_vec().unwrap();
-        service.correct((!dockers.is_empty()).then_some(&response), 0)
+        correct(service, question, dockers)
     })
+}
+
+fn corrected_in_order(names: &Names, name: &str, dockers: &[u32]) -> Vec<u32> {
+    respond(names, name, |service, question| {
+        service.assume_usual_order();
+        correct(service, question, dockers)
+    })
+}
+
+fn correct(service: &ServiceName<'_>, question: &Question, dockers: &[u32]) -> Option<Vec<u8>> {
+    let mut message = Message::from_vec(&question.to_vec()).unwrap();
+    for number in dockers {
+        let name = message.queries[0].name().clone();
+        message.add_answer(Record::from_rdata(name, 600, ip(*number).into()));
+    }
+    let response = message.to_vec().unwrap();
+    service.correct((!dockers.is_empty()).then_some(&response), 0)
 }
 
 #[test]
@@ -268,7 +279,7 @@ fn a_restarted_agent_learns_an_old_vip_from_its_withdrawn_task() {
 }
 
 #[test]
-fn a_service_keeps_its_name_while_swarm_wants_a_task() {
+fn a_service_keeps_its_name_from_its_first_ready_task_while_swarm_wants_one() {
     let mut names = swarm(&[]);
     let mut copy = SwarmService {
         vips: [(vni(1), ip(110))].into(),
@@ -276,6 +287,16 @@ fn a_service_keeps_its_name_while_swarm_wants_a_task() {
         ..SwarmService::default()
     };
     names.swarm_service_set("Blue", None, Some(&copy));
+    let mut first = Endpoint {
+        unready: true,
+        swarm_vip: None,
+        ..task("Blue", 111, 110, &["db"])
+    };
+    names.endpoint_up(A, &first);
+    assert!(corrected(&names, "blue", &[]).is_empty(), "it is starting");
+    first.unready = false;
+    names.endpoint_up(A, &first);
+    names.endpoint_down(A, &first);
     for name in ["blue", "blue.back", "db"] {
         assert_eq!(corrected(&names, name, &[]), [110], "{name}");
         assert_eq!(
@@ -296,9 +317,44 @@ fn a_service_keeps_its_name_while_swarm_wants_a_task() {
         "an alias prefers ready tasks"
     );
     let before = copy.clone();
-    copy.scale_to_zero();
+    copy.want_no_tasks();
     names.swarm_service_set("Blue", Some(&before), Some(&copy));
     assert!(corrected(&names, "blue", &[]).is_empty());
+    names.swarm_service_set("Blue", Some(&copy), Some(&before));
+    assert!(corrected(&names, "blue", &[]).is_empty(), "it starts again");
+}
+
+#[test]
+fn a_name_stays_with_the_first_network_that_has_had_it() {
+    let tasks = [
+        task("own", 111, 110, &["db"]),
+        task("foreign", 211, 210, &["db"]),
+    ];
+    for (lost, dockers, expected) in [
+        (Some(0), &[210][..], 110),
+        (Some(0), &[], 110),
+        (None, &[210], 110),
+        (Some(1), &[110], 110),
+        (Some(0), &[150], 150),
+    ] {
+        let mut names = swarm(&tasks);
+        for task in &tasks {
+            let copy = SwarmService {
+                vips: [(task.vni, task.swarm_vip.unwrap())].into(),
+                aliases: vec![(task.vni, "db".to_owned())],
+                ..SwarmService::default()
+            };
+            names.swarm_service_set(task.service.as_ref().unwrap(), None, Some(&copy));
+        }
+        if let Some(index) = lost {
+            names.endpoint_down(A, &tasks[index]);
+        }
+        assert_eq!(
+            corrected_in_order(&names, "db", dockers),
+            [expected],
+            "{lost:?} {dockers:?}"
+        );
+    }
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::endpoints::publish::needs_docker;
 use crate::ipam::Ipam;
 use crate::lifecycle::Lifecycle;
 use crate::model::{Attachment, Input};
+use crate::options::IFNAME_OPTION;
 use crate::records::{DockerEndpoint, Store};
 use crate::wire::short;
 use crate::wire::{EndpointRequest, Interface, InterfaceName, JoinResponse, StaticRoute};
@@ -68,6 +69,9 @@ impl Endpoints {
         let network = self.network_of(&ask.network_id).await?;
         ensure!(!ask.endpoint_id.is_empty(), "the endpoint has no id");
         let (allow_ips, allow_prefixes) = AllowedIp::split(&allowed(&ask)?);
+        let options = ask.options.as_ref();
+        let ifname =
+            options.and_then(|options| Some(options.get(IFNAME_OPTION)?.as_str()?.to_owned()));
         let wanted = ask.interface.unwrap_or_default();
         let given = [&wanted.address, &wanted.address_ipv6];
         let given = given.into_iter().filter(|text| !text.is_empty());
@@ -97,6 +101,7 @@ impl Endpoints {
             allow_prefixes,
             network_id: Some(network.id()),
             assigned,
+            ifname,
         };
         let before = self.store.read(|records| {
             let before = records.endpoints.get(&ask.endpoint_id).cloned();
@@ -218,6 +223,7 @@ impl Endpoints {
             interface_name: InterfaceName {
                 src_name: port.local.ifname,
                 dst_prefix: "eth".to_owned(),
+                dst_name: endpoint.ifname.clone(),
             },
             gateway: offered(true),
             gateway_ipv6: offered(false),

@@ -100,9 +100,11 @@ impl SwarmSchedule {
     }
 
     pub fn on_unsettled(&mut self, names: BTreeSet<String>, jobs: &mut Jobs, now: Instant) {
-        for name in names {
-            self.on_service_changed(name, jobs, now + UNSETTLED_INTERVAL);
+        // Even without names, the next round looks for services whose tasks have finished.
+        if self.is_manager || !names.is_empty() {
+            jobs.schedule(Job::Services, now + UNSETTLED_INTERVAL);
         }
+        self.changed.extend(names);
     }
 
     pub fn on_cluster(

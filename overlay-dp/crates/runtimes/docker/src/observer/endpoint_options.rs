@@ -6,9 +6,7 @@ use overlay_core::model::check_name;
 
 use crate::client::InNetwork;
 use crate::endpoints::floating::ALLOW_IP_OPTION;
-
-/// Compose's `interface_name`.
-const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
+use crate::options::IFNAME_OPTION;
 
 /// The endpoint's aliases, followed by the other names that Docker's resolver has for it.
 pub fn aliases(endpoint: &InNetwork) -> Vec<String> {
@@ -33,14 +31,14 @@ pub fn links(endpoint: &InNetwork) -> BTreeMap<String, String> {
     endpoint.links.iter().filter_map(parse).collect()
 }
 
-/// Describes the options that have no effect, each with a remedy.
-pub fn ignored(endpoint: &InNetwork) -> Vec<String> {
+/// Describes the options that have no effect with this `release` of Docker, each with a remedy.
+pub fn ignored(endpoint: &InNetwork, release: Option<(u32, u32)>) -> Vec<String> {
     let mut all = Vec::new();
     for key in endpoint.driver_opts.keys() {
-        if key == IFNAME_OPTION {
+        if key == IFNAME_OPTION && release < Some((29, 8)) {
             all.push(format!(
-                "interface_name ({key}) has no effect, because Docker lets no plugin name an \
-                 interface: omit it, and find the interface by its address"
+                "interface_name ({key}) has no effect, because Docker before 29.8 lets no plugin \
+                 name an interface: upgrade Docker, or find the interface by its address"
             ));
         } else if key.starts_with("overlay-dp.") && key != ALLOW_IP_OPTION {
             all.push(format!(

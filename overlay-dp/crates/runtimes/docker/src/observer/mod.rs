@@ -153,7 +153,11 @@ impl Observer {
         };
         self.add_networks(&mut container, settings).await?;
         container.labels.links = endpoint_options::links(here);
-        container.labels.ignored_options = endpoint_options::ignored(here);
+        let mut release = None;
+        if !here.driver_opts.is_empty() {
+            release = self.client.release().await?;
+        }
+        container.labels.ignored_options = endpoint_options::ignored(here, release);
         let mut servers = found.host_config.dns.unwrap_or_default();
         if servers.is_empty() {
             servers = self.client.daemon().await?.dns_servers();

@@ -60,6 +60,7 @@ impl Observer {
                     .collect();
                 all.push(DockerNetwork {
                     ips,
+                    has_priority: attached.gw_priority != 0,
                     ..describe(&network, stack)
                 });
             }
@@ -122,6 +123,7 @@ fn describe(network: &Network, stack: Option<&str>) -> DockerNetwork {
             .get(ICC_OPTION)
             .is_some_and(|value| value == "false"),
         is_lan: ["macvlan", "ipvlan"].contains(&network.driver.as_str()),
+        has_priority: false,
         subnets: network.subnets().collect(),
         gateways: gateways.collect(),
         ips: Vec::new(),

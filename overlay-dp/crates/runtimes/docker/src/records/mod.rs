@@ -126,6 +126,9 @@ pub struct DockerEndpoint {
     /// See [`Endpoint::assigned`](overlay_core::model::Endpoint::assigned). A port that is created again keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assigned: Option<u64>,
+    /// The name that its interface should get in the container. Only the join needs it, which follows at once.
+    #[serde(skip)]
+    pub ifname: Option<String>,
 }
 
 impl DockerEndpoint {

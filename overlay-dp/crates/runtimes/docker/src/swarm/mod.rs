@@ -51,7 +51,7 @@ use networks::plan::Observed;
 pub use networks::{find as find_network, network_refusals};
 pub use nodes::nearly_full_subnets;
 pub use prune::StaleCopies;
-pub use service_copy::{ingress_ports, service_label_mistakes};
+pub use service_copy::{hold_warnings, ingress_ports, service_label_mistakes};
 pub use stand_in::with_stand_in;
 
 use crate::client::{Client, NodeState};
@@ -77,6 +77,8 @@ pub struct Swarm {
     pub drained_hosts: Mutex<BTreeSet<HostId>>,
     /// What is wrong with each of Swarm's services, by name.
     service_problems: Mutex<BTreeMap<String, Vec<Finding>>>,
+    /// The services that [may run out of tasks](crate::client::ServiceSpec::may_run_out_of_tasks), and have a copy.
+    finite_services: Mutex<BTreeSet<String>>,
     /// The copies that this agent has last derived, by the services' names.
     last_copies: Mutex<BTreeMap<String, overlay_core::model::SwarmService>>,
 }
@@ -120,6 +122,7 @@ impl Swarm {
             agent_problems: Mutex::default(),
             drained_hosts: Mutex::default(),
             service_problems: Mutex::default(),
+            finite_services: Mutex::default(),
             last_copies: Mutex::default(),
         }
     }

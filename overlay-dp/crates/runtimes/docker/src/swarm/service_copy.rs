@@ -1,6 +1,7 @@
 //! Derives the cluster's copy of one of Swarm's services, without I/O.
 
 mod former;
+mod hold;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -17,13 +18,14 @@ use overlay_core::policy::labels::{LabelSet, is_policy, looks_like_ours};
 
 use super::networks::find;
 use super::swarm_finding;
-use crate::client::{ServiceTask, SwarmService};
+use crate::client::{Attachment, ServiceTask, SwarmService};
 use crate::observer::{
     BIND, CHECK, HOLD, PREFER_LOCAL, RESOLVE_UNREADY, STACK_LABEL, STICKY, bound_port,
     is_service_label,
 };
 use crate::options::parse_bool;
 use crate::port_ranges::{join_ranges, single_port};
+pub use hold::hold_warnings;
 pub use verify::differences;
 
 /// The result for one service.
@@ -117,6 +119,8 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
                 ));
             }
         }
+        let health_check = spec.task_template.container_spec.healthcheck.as_ref();
+        warnings.extend(hold_warnings(&spec.labels, health_check));
         let mut ports = ingress_ports(theirs, &mut warnings);
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
@@ -185,8 +189,12 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
             check,
             resolves_unready,
         };
-        if spec.replicas() == Some(0) {
-            swarm.scale_to_zero();
+        // A new service has no tasks yet.
+        let has_run_out = spec.may_run_out_of_tasks()
+            && !tasks.is_empty()
+            && !tasks.iter().any(ServiceTask::is_wanted);
+        if spec.replicas() == Some(0) || has_run_out {
+            swarm.want_no_tasks();
         }
         Service {
             name: spec.name.clone(),
@@ -236,7 +244,10 @@ pub fn service_label_mistakes(labels: &BTreeMap<String, String>) -> Vec<String> 
 
 /// Whether the service's copy depends on its tasks, for which Docker sends no events.
 pub fn needs_tasks(state: &ClusterState, theirs: &SwarmService) -> bool {
-    former::has_left_network(state, theirs) || is_adding_network(theirs)
+    let is_ours = |attachment: &Attachment| find(state, &attachment.target).is_some();
+    former::has_left_network(state, theirs)
+        || is_adding_network(theirs)
+        || (theirs.spec.may_run_out_of_tasks() && theirs.spec.attachments().any(is_ours))
 }
 
 /// Whether some tasks of a service with published ports may still lack one of its networks.

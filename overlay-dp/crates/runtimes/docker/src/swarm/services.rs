@@ -23,7 +23,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 type Listing = BTreeMap<String, Option<SwarmService>>;
 
 impl Swarm {
-    /// Copies the services with these names, or all of them. Returns the names of those that are
+    /// Copies the services with these names and those whose tasks may have finished, or all of them. Returns the names of those that are
     /// [unsettled](ServiceCopy::is_unsettled).
     pub async fn copy_services(&self, names: Option<BTreeSet<String>>) -> Result<BTreeSet<String>> {
         let mut listing = Listing::new();
@@ -38,7 +38,11 @@ impl Swarm {
                 .lock()
                 .retain(|name, _| listing.contains_key(name));
         }
-        for name in names.into_iter().flatten() {
+        let mut names = names.unwrap_or_default();
+        if listing.is_empty() {
+            names.extend(self.services_with_doubtful_tasks().await?);
+        }
+        for name in names {
             let service = self.client.service(&name).await?;
             listing.insert(name, service);
         }
@@ -53,6 +57,31 @@ impl Swarm {
             }
         }
         result.map(|()| unsettled)
+    }
+
+    /// The services whose copies say that Swarm wants a task although none is ready, or the reverse. Docker has no
+    /// events for tasks, and asking it about every service that may finish would load the leader.
+    async fn services_with_doubtful_tasks(&self) -> Result<Vec<String>> {
+        let copies = self.agent.cluster.state(|state| {
+            let mut names = self.finite_services.lock();
+            names.retain(|name| state.service(name).is_some());
+            let copy = |name: &String| {
+                let service = state.service(name)?;
+                Some((
+                    service.vni,
+                    name.clone(),
+                    service.swarm.as_ref()?.wants_tasks(),
+                ))
+            };
+            Vec::from_iter(names.iter().filter_map(copy))
+        });
+        let mut doubtful = Vec::new();
+        for (vni, name, wants_tasks) in copies {
+            if self.agent.has_ready_task(vni, name.clone()).await? != wants_tasks {
+                doubtful.push(name);
+            }
+        }
+        Ok(doubtful)
     }
 
     /// On a manager, describes where the VIPs and ports that this host serves differ from Swarm's.
@@ -132,6 +161,11 @@ impl Swarm {
             tracing::warn!(service = name, "can't record a change of VIPs: {error:#}");
         }
         let stored = self.store_copy(name, copy.service).await;
+        if theirs.is_some_and(|theirs| theirs.spec.may_run_out_of_tasks()) {
+            self.finite_services.lock().insert(name.to_owned());
+        } else {
+            self.finite_services.lock().remove(name);
+        }
         if let Err(error) = &stored {
             let text = format!("service '{name}' {error:#}");
             // Anything else passes, as does an upgrade that is under way.

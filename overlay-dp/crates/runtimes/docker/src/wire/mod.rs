@@ -139,6 +139,9 @@ pub struct StaticRoute {
 pub struct InterfaceName {
     pub src_name: String,
     pub dst_prefix: String,
+    /// The whole name, which Docker prefers from 29.8 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dst_name: Option<String>,
 }
 
 /// Shortens an id as Docker does in its output.

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, bail, ensure};
 use ipnetwork::IpNetwork;
 use overlay_core::policy::labels::{PREFIX, qualified};
+use overlay_core::text::parse_duration;
+use overlay_docker_api::Healthcheck;
 use serde_json::{Value, json};
 
 use super::ports::{self, Port};
@@ -67,6 +69,8 @@ pub struct Service {
     pub dns_servers: BTreeSet<IpAddr>,
     /// The container's ports that are published.
     pub ports: Vec<Port>,
+    /// The times of its health check, if the files mention one.
+    pub health_check: Option<Healthcheck>,
 }
 
 #[derive(Default)]
@@ -179,7 +183,28 @@ impl Service {
             items(&value["ports"]).filter_map(Port::parse).collect(),
             deployer,
         );
+        self.merge_health_check(&value["healthcheck"]);
         Ok(())
+    }
+
+    /// Docker reports a time that can't be parsed.
+    fn merge_health_check(&mut self, value: &Value) {
+        if !value.is_object() {
+            return;
+        }
+        let check = self.health_check.get_or_insert_default();
+        if value["disable"] == true || value["test"][0] == "NONE" {
+            check.test = vec!["NONE".to_owned()];
+        }
+        for (key, field) in [
+            ("interval", &mut check.interval),
+            ("start_period", &mut check.start_period),
+            ("start_interval", &mut check.start_interval),
+        ] {
+            if let Some(time) = value[key].as_str().and_then(parse_duration) {
+                *field = time.as_nanos().try_into().unwrap_or(i64::MAX);
+            }
+        }
     }
 }
 

@@ -9,9 +9,9 @@ use overlay_core::policy::labels::{
 
 use super::Report;
 use super::file::{Network, Service, Stack};
-use overlay_docker::service_label_mistakes;
 use overlay_docker::{DRIVER, SWARM_DRIVER};
 use overlay_docker::{SERVICE_LABEL, unenforced_policies, unknown_label};
+use overlay_docker::{hold_warnings, service_label_mistakes};
 
 /// A service with its policies.
 pub struct Member<'a> {
@@ -94,6 +94,8 @@ fn parse_service<'a>(
             .iter()
             .map(|text| format!("it {text}")),
     );
+    let of_holding = hold_warnings(&service.deploy_labels, service.health_check.as_ref());
+    warnings.extend(of_holding.iter().map(|text| format!("it {text}")));
     mistakes.extend(super::ports::mistakes(stack, service));
     let undefined = service
         .networks

@@ -65,6 +65,29 @@ no mistakes
 }
 
 #[test]
+fn a_hold_that_cannot_work_gets_a_warning() {
+    for (check, label, expected) in [
+        ("{test: 'curl $$HOST ${A:?}'}", "", "after 30 s"),
+        ("{interval: '${EVERY:-1m}'}", "", "after 60 s"),
+        ("{interval: 2s}", "traefik.enable: true", "lbswarm"),
+        ("{start_period: 1m}", "", ""),
+        ("{test: [NONE]}", "", ""),
+        ("{disable: true}", "", ""),
+    ] {
+        let file = format!(
+            "services: {{db: {{healthcheck: {check}, deploy: {{labels: {{overlay-dp.hold: 30s, {label}}}}}}}}}\n\
+             networks: {{default: {{driver: 'overlay-dp:swarm'}}}}"
+        );
+        let report = checked(file.as_bytes());
+        assert!(
+            report.contains(expected) && report.contains("no mistakes"),
+            "{report}"
+        );
+        assert_eq!(report.contains("warning"), !expected.is_empty(), "{report}");
+    }
+}
+
+#[test]
 fn the_driver_says_whose_variables_apply() {
     for (driver, expected) in [
         ("overlay-dp:swarm", "${TLS} 443"),

@@ -11,14 +11,7 @@ use serde_json::Value;
 use super::file::Deployer;
 
 /// Sections whose values are never read, and may contain secrets or a shell's variables.
-const SKIPPED: [&str; 6] = [
-    "command",
-    "entrypoint",
-    "environment",
-    "healthcheck",
-    "image",
-    "volumes",
-];
+const SKIPPED: [&str; 5] = ["command", "entrypoint", "environment", "image", "volumes"];
 
 /// Looks up a variable.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -41,6 +34,14 @@ pub fn substitute(
         .flatten();
     for service in services.filter_map(|(_, service)| service.as_object_mut()) {
         service.retain(|key, _| !SKIPPED.contains(&key.as_str()));
+        // A check's command is skipped too, unless it disables the check.
+        if let Some(check) = service
+            .get_mut("healthcheck")
+            .and_then(|check| check.get_mut("test"))
+            && check[0] != "NONE"
+        {
+            *check = Value::Null;
+        }
     }
     substitute_below(file, deployer, environment, warnings)
 }

@@ -82,6 +82,15 @@ impl AgentHandle {
             .await
     }
 
+    /// Whether this host knows a task of a service that gets new connections.
+    pub async fn has_ready_task(&self, vni: Vni, service: String) -> Result<bool> {
+        self.call(move |Agent { parts, .. }| {
+            let tasks = parts.datapath.tables().read().backends(vni, &service);
+            tasks.ready().next().is_some()
+        })
+        .await
+    }
+
     /// The outcomes of the new connections that this host has balanced, for each of these services.
     pub async fn outcomes(&self, services: &[&str]) -> Result<Vec<Outcomes>> {
         let services = Vec::from_iter(services.iter().copied().map(identity));

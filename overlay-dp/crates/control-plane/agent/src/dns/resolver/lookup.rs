@@ -372,11 +372,11 @@ impl Lookup {
             watch.may_be_link(&scope.ports, name)
                 || watch.network_names_match(&scope.ports, has_other_suffix)
         };
-        read(&ServiceName::find(
-            &names,
-            &scope.networks,
-            question,
-            is_opaque,
-        )?)
+        let mut service = ServiceName::find(&names, &scope.networks, question, is_opaque)?;
+        let are_known = |dockers: &[String]| names.has_dockers_names(&scope.networks, dockers);
+        if scope.networks.len() > 1 && watch.has_usual_order(&scope.ports, are_known) {
+            service.assume_usual_order();
+        }
+        read(&service)
     }
 }

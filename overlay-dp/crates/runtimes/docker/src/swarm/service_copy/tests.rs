@@ -117,18 +117,54 @@ fn only_labels_need_the_latest_format() {
         theirs.spec.mode.replicated.get_or_insert_default().replicas = Some(replicas);
         derive(managers.state(), &theirs, &[]).service.unwrap()
     };
-    for (replicas, hold) in [(1, Some(30)), (0, None)] {
+    for replicas in [1, 0] {
         let service = copy(Value::Null, replicas);
-        assert_eq!(service.effective_balancing().hold, hold);
+        assert_eq!(service.effective_balancing().hold, None);
         assert!(overlay_core::format::needed(&service).number() < 12);
     }
-    for (value, hold) in [("1m30s", Some(90)), ("0", None)] {
-        let service = copy(json!({HOLD: value}), 1);
+    for (value, replicas, hold) in [("1m30s", 1, Some(90)), ("0", 1, None), ("30", 0, None)] {
+        let service = copy(json!({HOLD: value}), replicas);
         assert_eq!(service.effective_balancing().hold, hold);
     }
     let service = copy(json!({CHECK: "http:8008/primary"}), 1);
     assert!(service.effective_balancing().is_passing_only);
     assert_eq!(overlay_core::format::needed(&service).number(), 12);
+}
+
+#[test]
+fn the_copy_says_whether_swarm_wants_a_task() {
+    let managers = managers();
+    for (condition, tasks, is_wanted) in [
+        ("none", &[][..], true),
+        ("none", &[("running", "running")], true),
+        ("none", &[("running", "complete")], true),
+        ("none", &[("shutdown", "complete")], false),
+        (
+            "on-failure",
+            &[("shutdown", "failed"), ("ready", "ready")],
+            true,
+        ),
+        ("on-failure", &[("complete", "running")], true),
+        ("on-failure", &[("complete", "complete")], false),
+        ("any", &[("shutdown", "complete")], true),
+    ] {
+        let mut theirs = web("front", "", Value::Null);
+        theirs.spec.mode.replicated.get_or_insert_default().replicas = Some(1);
+        let template = &mut theirs.spec.task_template;
+        template.restart_policy.get_or_insert_default().condition = condition.to_owned();
+        assert_eq!(needs_tasks(managers.state(), &theirs), condition != "any");
+        let task = |(desired, state): &(&str, &str)| {
+            let task = json!({"DesiredState": desired, "Status": {"State": state}});
+            serde_json::from_value(task).unwrap()
+        };
+        let copy = derive(
+            managers.state(),
+            &theirs,
+            &Vec::from_iter(tasks.iter().map(task)),
+        );
+        let swarm = copy.service.unwrap().swarm.unwrap();
+        assert_eq!(swarm.wants_tasks(), is_wanted, "{condition} {tasks:?}");
+    }
 }
 
 #[test]
