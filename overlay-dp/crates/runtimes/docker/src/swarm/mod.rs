@@ -77,7 +77,7 @@ pub struct Swarm {
     pub drained_hosts: Mutex<BTreeSet<HostId>>,
     /// What is wrong with each of Swarm's services, by name.
     service_problems: Mutex<BTreeMap<String, Vec<Finding>>>,
-    /// The services that [may run out of tasks](crate::client::ServiceSpec::may_run_out_of_tasks), and have a copy.
+    /// The services that [may run out of tasks](crate::client::ServiceSpec::may_run_out_of_tasks).
     finite_services: Mutex<BTreeSet<String>>,
     /// The copies that this agent has last derived, by the services' names.
     last_copies: Mutex<BTreeMap<String, overlay_core::model::SwarmService>>,

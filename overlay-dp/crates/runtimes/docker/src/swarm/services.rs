@@ -37,14 +37,16 @@ impl Swarm {
             self.service_problems
                 .lock()
                 .retain(|name, _| listing.contains_key(name));
+            self.finite_services
+                .lock()
+                .retain(|name| listing.contains_key(name));
         }
-        let mut names = names.unwrap_or_default();
-        if listing.is_empty() {
+        if let Some(mut names) = names {
             names.extend(self.services_with_doubtful_tasks().await?);
-        }
-        for name in names {
-            let service = self.client.service(&name).await?;
-            listing.insert(name, service);
+            for name in names {
+                let service = self.client.service(&name).await?;
+                listing.insert(name, service);
+            }
         }
         // Removals come first, because others may have taken over their ports.
         let mut listing = Vec::from_iter(listing);
@@ -63,8 +65,7 @@ impl Swarm {
     /// events for tasks, and asking it about every service that may finish would load the leader.
     async fn services_with_doubtful_tasks(&self) -> Result<Vec<String>> {
         let copies = self.agent.cluster.state(|state| {
-            let mut names = self.finite_services.lock();
-            names.retain(|name| state.service(name).is_some());
+            let names = self.finite_services.lock();
             let copy = |name: &String| {
                 let service = state.service(name)?;
                 Some((
