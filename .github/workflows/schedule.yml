@@ -14,7 +14,7 @@ jobs:
       fail-fast: false
       matrix:
         # The tier kubernetes needs cgroup v1, which GitHub's runners don't have.
-        tier: [dataplane, cluster, docker, swarm, migration, upgrade, machines, bench]
+        tier: [dataplane, cluster, docker, swarm, programs, migration, upgrade, machines, bench]
     timeout-minutes: 240
     runs-on: ubuntu-24.04
     container:

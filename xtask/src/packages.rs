@@ -128,6 +128,26 @@ pub const TUTORIAL: [Package; 3] = [
     package("curl", "curl", "the tutorial's client"),
 ];
 
+/// The programs that are compared on both drivers, besides those of [`TUTORIAL`].
+pub const PROGRAMS: [Package; 8] = [
+    package("haproxy", "haproxy", "a proxy"),
+    package("gunicorn", "/usr/bin/gunicorn", "an application server"),
+    package(
+        "python3-redis",
+        "/usr/lib/python3/dist-packages/redis",
+        "its cache's client",
+    ),
+    package("postgresql", "pg_createcluster", "a database"),
+    package("pgbouncer", "pgbouncer", "its pool"),
+    package("etcd-server", "etcd", "a cluster with a quorum"),
+    package("etcd-client", "etcdctl", "its client"),
+    package(
+        "musl-tools",
+        "musl-gcc",
+        "builds a client with musl's resolver",
+    ),
+];
+
 /// Programs that boot other kernels. The guests also get those of [`LAB`].
 pub const KERNELS: [Package; 5] = [
     package(

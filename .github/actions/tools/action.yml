@@ -7,11 +7,11 @@ runs:
     - uses: mamba-org/setup-micromamba@v3
       with:
         environment-name: tools
-        create-args: kubernetes-helm traefik
+        create-args: kubernetes-helm traefik nodejs=26
         micromamba-root-path: /opt/conda
-    - name: Put helm and traefik in the PATH
+    - name: Put helm, traefik and node in the PATH
       shell: bash
-      run: ln -s /opt/conda/envs/tools/bin/{helm,traefik} /usr/local/bin
+      run: ln -s /opt/conda/envs/tools/bin/{helm,traefik,node} /usr/local/bin
     - name: Register QEMU for arm64, as systemd would
       shell: bash
       run: |

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -101,6 +101,15 @@ impl Bed<'_> {
     /// The id of a host's node in Swarm.
     pub fn node_id(&self, number: usize) -> Result<String> {
         self.docker(number).docker("info -f {{.Swarm.NodeID}}")
+    }
+
+    /// Whether Docker's own VIPs work. They need IPVS, except with Docker 29.10's backend for nftables.
+    pub fn has_dockers_vips(&self) -> Result<bool> {
+        Ok(has_ipvs()
+            || self
+                .docker(1)
+                .docker("info -f json")?
+                .contains(r#""Driver":"nftables""#))
     }
 
     /// Serves our image on the router.
@@ -219,6 +228,11 @@ impl Bed<'_> {
             .context("no VIP")?
             .parse()?)
     }
+}
+
+/// Whether this kernel has IPVS.
+pub fn has_ipvs() -> bool {
+    Path::new("/proc/net/ip_vs").exists()
 }
 
 /// Same as [`wait_until`], for conditions that take some work to check.

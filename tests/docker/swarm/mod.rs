@@ -17,6 +17,7 @@ mod names;
 mod parity;
 mod plain_migration;
 mod production;
+mod programs;
 mod quick_start;
 mod reachability;
 mod reference;

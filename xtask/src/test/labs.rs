@@ -11,7 +11,7 @@ use super::selection::{self, END_TO_END, ONE_PROCESS};
 use crate::process::{find_program, is_root, timed};
 use crate::{cargo_tools, dist, ebpf, engines, packages, previous};
 
-/// A test of `cargo xtask test` that takes longer than this hangs.
+/// A test that takes longer than this hangs, unless it has [a limit of its own](selection::time_limit).
 pub const TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The tests' environment variables.
@@ -55,6 +55,8 @@ pub enum Need {
     Optimized,
     /// The programs of the tutorial's applications.
     Tutorial,
+    /// The further programs that are compared on both drivers.
+    Programs,
 }
 
 /// The program with the end-to-end tests.
@@ -90,11 +92,17 @@ impl Labs {
     /// # Errors
     /// Names the first one that is missing.
     pub fn check_programs(&self) -> Result<()> {
-        let has_tutorial = self.needs.iter().any(|need| matches!(need, Need::Tutorial));
-        ensure!(
-            !has_tutorial || find_program("traefik").is_some(),
-            "the tutorial needs traefik in the PATH: install it from conda-forge"
-        );
+        for need in self.needs {
+            let (program, package) = match need {
+                Need::Tutorial => ("traefik", "traefik"),
+                Need::Programs => ("node", "nodejs"),
+                _ => continue,
+            };
+            ensure!(
+                find_program(program).is_some(),
+                "these tests need {program} in the PATH: install conda-forge's {package}"
+            );
+        }
         Ok(())
     }
 
@@ -126,6 +134,7 @@ impl Labs {
                     env.push(("OVERLAY_DP_BIN", dist::binary(dist::Build::Bench)?.into()));
                 }
                 Need::Tutorial => packages::ensure(&[&packages::TUTORIAL])?,
+                Need::Programs => packages::ensure(&[&packages::PROGRAMS])?,
             }
         }
         Ok(env)

@@ -29,6 +29,7 @@ pub const TIERS: &[Tier] = &[
     tier("cluster", CLUSTER),
     tier("docker", DOCKER),
     tier("swarm", SWARM),
+    tier("programs", PROGRAMS),
     tier("migration", MIGRATION),
     tier("kubernetes", KUBERNETES),
     tier("upgrade", UPGRADE),
@@ -103,6 +104,12 @@ const SWARM: &[Step] = &[Tests(large(&[
     "docker::swarm::the_swarm_tutorial_with_",
     "docker::swarm::",
 ]))];
+
+const PROGRAMS: &[Step] = &[Tests(Labs {
+    needs: &[Need::Optimized, Need::Tutorial, Need::Programs],
+    settings: &[("OVERLAY_DP_OUTAGE_SECONDS", "15")],
+    ..whole(&["docker::swarm::programs::no_program_is_worse_off_than_with_dockers_driver"])
+})];
 
 const MIGRATION: &[Step] = &[Tests(large(&[
     STACKS,

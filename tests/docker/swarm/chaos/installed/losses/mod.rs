@@ -21,10 +21,11 @@ use overlay_lab::{Losses, setting};
 
 use super::Chaos;
 use crate::docker::swarm::bed::Bed;
+use crate::docker::swarm::bed::has_ipvs;
 use crate::docker::swarm::install::{join, next_image, with_nodes};
 use events::{Event, Goal};
 use proxy::Proxy;
-use swarm::{Outcome, Setup, Swarm, has_ipvs};
+use swarm::{Outcome, Setup, Swarm};
 
 const WORKER: usize = 4;
 /// Docker's resolver answers for a hanging agent within this time.

@@ -1,7 +1,6 @@
 //! A swarm with services, and the clients that count their losses in it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -9,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_lab::{Connections, IMAGE, Losses, Ns, Requests, Target};
 
 use super::super::Chaos;
-use crate::docker::swarm::bed::{DRIVER, wait_slowly};
+use crate::docker::swarm::bed::{DRIVER, has_ipvs, wait_slowly};
 
 /// How long the clients send before an event, and after the swarm has recovered.
 const MARGIN: Duration = Duration::from_secs(2);
@@ -290,9 +289,4 @@ impl<'a, 'lab> Swarm<'a, 'lab> {
         paths.extend(self.is_ours.then(|| by_name("safe")));
         paths
     }
-}
-
-/// Whether Docker's VIPs and published ports work on this kernel.
-pub fn has_ipvs() -> bool {
-    Path::new("/proc/net/ip_vs").exists()
 }
