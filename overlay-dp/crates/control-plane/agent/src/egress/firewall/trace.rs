@@ -219,12 +219,15 @@ pub async fn enter(
         format!("{}/{}", to.port(), protocol.name()),
     );
     let mut published = rules.published.iter();
-    let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
-        return Ok(Entry {
+    let untranslated = async || {
+        Ok(Entry {
             step: unpublished(here, client, to, protocol).await?,
             backend: None,
             source: client,
-        });
+        })
+    };
+    let Some((publish, backends)) = published.find(|(it, _)| is_addressed(it, number, to)) else {
+        return untranslated().await;
     };
     let options = rules.port_options.get(publish);
     if options.is_some_and(|it| !it.is_bound_to(to.ip())) {
@@ -236,6 +239,10 @@ pub async fn enter(
         .filter(|it| !it.draining && it.ip.is_ipv4() == client.is_ipv4());
     let open: Vec<Backend> = open.copied().collect();
     let Some(Backend { ip, via, port, .. }) = open.first() else {
+        // Since Docker 29.8, its proxy serves the IPv6 clients of a network without IPv6.
+        if client.is_ipv6() && has_listener(protocol, to)? {
+            return untranslated().await;
+        }
         let says = format!("port {name} has no ready task with an address of the client's family");
         return stops(
             says,
