@@ -53,7 +53,9 @@ use lifecycle::Lifecycle;
 use model::{Input, Model, swarm_finding};
 pub use networks::NetworkCreator;
 use observer::Observer;
-pub use observer::{BIND, SERVICE_LABEL, bound_port, unenforced_policies, unknown_label};
+pub use observer::{
+    BIND, SERVICE_LABEL, bound_port, is_service_label, unenforced_policies, unknown_label,
+};
 pub use overlay_docker_api::TaskCounts;
 use records::Store;
 use swarm::Swarm;

@@ -112,15 +112,8 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
         let last_check = stored.and_then(|stored| stored.swarm.as_ref()?.check.clone());
         let check = check.or(last_check.filter(|_| spec.labels.contains_key(CHECK)));
         let is_dnsrr = spec.endpoint_spec.iter().any(|spec| spec.mode == "dnsrr");
-        for label in [HOLD, CHECK] {
-            if is_dnsrr && spec.labels.contains_key(label) {
-                faults.push(format!(
-                    "has the label {label}, which only affects a VIP: use the endpoint mode vip"
-                ));
-            }
-        }
-        let health_check = spec.task_template.container_spec.healthcheck.as_ref();
-        warnings.extend(hold_warnings(&spec.labels, health_check));
+        faults.extend(labels_without_vip(&spec.labels, is_dnsrr));
+        warnings.extend(hold_warnings(&spec.labels, &spec.task_template));
         let mut ports = ingress_ports(theirs, &mut warnings);
         let is_ours = state.ingress(network.vni) == Some(Ingress::Overlay);
         if network.internal && !std::mem::take(&mut ports).is_empty() && is_ours {
@@ -236,10 +229,23 @@ pub fn derive(state: &ClusterState, theirs: &SwarmService, tasks: &[ServiceTask]
 }
 
 /// Describes the mistakes in those labels of a service that aren't policies.
-pub fn service_label_mistakes(labels: &BTreeMap<String, String>) -> Vec<String> {
-    let mut mistakes = Vec::new();
+pub fn service_label_mistakes(labels: &BTreeMap<String, String>, is_dnsrr: bool) -> Vec<String> {
+    let mut mistakes = Vec::from_iter(labels_without_vip(labels, is_dnsrr));
     parse_labels(labels, &mut mistakes);
     mistakes
+}
+
+/// Describes the labels that have no effect because of the service's endpoint mode.
+fn labels_without_vip(
+    labels: &BTreeMap<String, String>,
+    is_dnsrr: bool,
+) -> impl Iterator<Item = String> {
+    let ignored = [HOLD, CHECK]
+        .into_iter()
+        .filter(move |label| is_dnsrr && labels.contains_key(*label));
+    ignored.map(|label| {
+        format!("has the label {label}, which only affects a VIP: use the endpoint mode vip")
+    })
 }
 
 /// Whether the service's copy depends on its tasks, for which Docker sends no events.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use ipnetwork::IpNetwork;
 use overlay_core::policy::labels::{PREFIX, qualified};
 use overlay_core::text::parse_duration;
-use overlay_docker_api::Healthcheck;
+use overlay_docker_api::TaskSpec;
 use serde_json::{Value, json};
 
 use super::ports::{self, Port};
@@ -69,8 +69,10 @@ pub struct Service {
     pub dns_servers: BTreeSet<IpAddr>,
     /// The container's ports that are published.
     pub ports: Vec<Port>,
-    /// The times of its health check, if the files mention one.
-    pub health_check: Option<Healthcheck>,
+    /// The times of its tasks' health check and restart policy, if the files mention them.
+    pub task: TaskSpec,
+    /// `vip` or `dnsrr`.
+    pub endpoint_mode: Option<String>,
 }
 
 #[derive(Default)]
@@ -183,16 +185,27 @@ impl Service {
             items(&value["ports"]).filter_map(Port::parse).collect(),
             deployer,
         );
+        update(&mut self.endpoint_mode, &value["deploy"]["endpoint_mode"]);
         self.merge_health_check(&value["healthcheck"]);
+        self.merge_restart_policy(&value["deploy"]["restart_policy"]);
         Ok(())
     }
 
-    /// Docker reports a time that can't be parsed.
+    fn merge_restart_policy(&mut self, value: &Value) {
+        if value.is_object() {
+            let policy = self.task.restart_policy.get_or_insert_default();
+            policy.delay = nanoseconds(&value["delay"]).or(policy.delay);
+            if let Some(condition) = value["condition"].as_str() {
+                condition.clone_into(&mut policy.condition);
+            }
+        }
+    }
+
     fn merge_health_check(&mut self, value: &Value) {
         if !value.is_object() {
             return;
         }
-        let check = self.health_check.get_or_insert_default();
+        let check = self.task.container_spec.healthcheck.get_or_insert_default();
         if value["disable"] == true || value["test"][0] == "NONE" {
             check.test = vec!["NONE".to_owned()];
         }
@@ -201,11 +214,14 @@ impl Service {
             ("start_period", &mut check.start_period),
             ("start_interval", &mut check.start_interval),
         ] {
-            if let Some(time) = value[key].as_str().and_then(parse_duration) {
-                *field = time.as_nanos().try_into().unwrap_or(i64::MAX);
-            }
+            *field = nanoseconds(&value[key]).unwrap_or(*field);
         }
     }
+}
+
+/// A duration as Docker's API has it. Docker itself reports one that can't be parsed.
+fn nanoseconds(value: &Value) -> Option<i64> {
+    parse_duration(value.as_str()?)?.as_nanos().try_into().ok()
 }
 
 impl Network {

@@ -10,7 +10,7 @@ use overlay_core::policy::labels::{
 use super::Report;
 use super::file::{Network, Service, Stack};
 use overlay_docker::{DRIVER, SWARM_DRIVER};
-use overlay_docker::{SERVICE_LABEL, unenforced_policies, unknown_label};
+use overlay_docker::{SERVICE_LABEL, is_service_label, unenforced_policies, unknown_label};
 use overlay_docker::{hold_warnings, service_label_mistakes};
 
 /// A service with its policies.
@@ -90,11 +90,14 @@ fn parse_service<'a>(
             .filter_map(|(key, value)| unknown_label(key, value)),
     );
     mistakes.extend(
-        service_label_mistakes(&service.deploy_labels)
-            .iter()
-            .map(|text| format!("it {text}")),
+        service_label_mistakes(
+            &service.deploy_labels,
+            service.endpoint_mode.as_deref() == Some("dnsrr"),
+        )
+        .iter()
+        .map(|text| format!("it {text}")),
     );
-    let of_holding = hold_warnings(&service.deploy_labels, service.health_check.as_ref());
+    let of_holding = hold_warnings(&service.deploy_labels, &service.task);
     warnings.extend(of_holding.iter().map(|text| format!("it {text}")));
     mistakes.extend(super::ports::mistakes(stack, service));
     let undefined = service
@@ -112,6 +115,15 @@ fn parse_service<'a>(
             .iter()
             .any(|(_, network)| network.driver.as_deref() == Some(driver))
     };
+    let mut of_service = service.deploy_labels.keys();
+    if let Some(label) = of_service.find(|label| is_service_label(label))
+        && !networks.iter().any(|(_, network)| network.is_ours())
+    {
+        mistakes.push(format!(
+            "label {} has no effect: add a network with the driver {SWARM_DRIVER}",
+            label.escape_debug()
+        ));
+    }
     let declared = service.labels.get(SERVICE_LABEL);
     mistakes.extend(
         declared

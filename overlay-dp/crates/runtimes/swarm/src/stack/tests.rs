@@ -88,6 +88,30 @@ fn a_hold_that_cannot_work_gets_a_warning() {
 }
 
 #[test]
+fn a_hold_depends_on_the_deployment() {
+    for (deploy, driver, expected) in [
+        (
+            "endpoint_mode: dnsrr",
+            "overlay-dp:swarm",
+            "only affects a VIP",
+        ),
+        ("endpoint_mode: vip", "overlay", "add a network"),
+        (
+            "restart_policy: {delay: 30s}",
+            "overlay-dp:swarm",
+            "restart delay",
+        ),
+    ] {
+        let file = format!(
+            "services: {{db: {{deploy: {{labels: {{overlay-dp.hold: 30s}}, {deploy}}}}}}}\n\
+             networks: {{default: {{driver: '{driver}'}}}}"
+        );
+        let report = checked(file.as_bytes());
+        assert!(report.contains(expected), "{report}");
+    }
+}
+
+#[test]
 fn the_driver_says_whose_variables_apply() {
     for (driver, expected) in [
         ("overlay-dp:swarm", "${TLS} 443"),

@@ -4,28 +4,33 @@ use std::collections::BTreeMap;
 
 use overlay_core::model::Balancing;
 
-use crate::client::Healthcheck;
+use crate::client::TaskSpec;
 use crate::observer::HOLD;
 use crate::options::parse_bool;
 
 /// Traefik 3 has the first of these labels, and Traefik 2 the second.
 const LBSWARM: [&str; 2] = ["traefik.swarm.lbswarm", "traefik.docker.lbswarm"];
 
-/// Describes why a service with these labels and this health check would lose connections although it is held.
-pub fn hold_warnings(
-    labels: &BTreeMap<String, String>,
-    check: Option<&Healthcheck>,
-) -> Vec<String> {
+/// Describes why a service with these labels and such tasks would lose connections although it is held.
+pub fn hold_warnings(labels: &BTreeMap<String, String>, task: &TaskSpec) -> Vec<String> {
     let limit = labels.get(HOLD).map(|value| Balancing::parse_hold(value));
     let Some(Ok(limit @ 1..)) = limit else {
         return Vec::new();
     };
     let mut warnings = Vec::new();
+    let check = task.container_spec.healthcheck.as_ref();
     let first_check = check.map_or(0, |check| check.time_to_first_check().as_secs());
     if first_check >= limit.into() {
         warnings.push(format!(
             "is held for {limit} s, but a new task has its first health check after {first_check} s: \
              shorten the check's interval, or raise {HOLD}"
+        ));
+    }
+    let delay = task.restart_delay().as_secs();
+    if delay >= limit.into() && task.restart_condition() != "none" {
+        warnings.push(format!(
+            "is held for {limit} s, but Swarm replaces a task that has crashed after {delay} s: \
+             shorten the restart delay, or raise {HOLD}"
         ));
     }
     if is_bypassed_by_traefik(labels) {
@@ -58,8 +63,8 @@ mod tests {
     use super::*;
 
     fn warnings(labels: Value, check: Value) -> String {
-        let check: Option<Healthcheck> = from_value(check).unwrap();
-        hold_warnings(&from_value(labels).unwrap(), check.as_ref()).join("\n")
+        let task = from_value(json!({"ContainerSpec": {"Healthcheck": check}})).unwrap();
+        hold_warnings(&from_value(labels).unwrap(), &task).join("\n")
     }
 
     #[test]
