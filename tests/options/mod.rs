@@ -20,7 +20,9 @@ use table::{Outcome, Row};
 #[test]
 fn of_docker() {
     with_todays_dockers(["172.31.1.1"; 2], |lab, bed| {
-        let rows = table::common().into_iter().chain(table::docker());
+        let rows = table::common()
+            .into_iter()
+            .chain(table::docker(bed.dockers[0].release()?));
         compare(lab, &bed.dockers, rows)
     });
 }

@@ -131,7 +131,12 @@ const FINDS_SIBLING: &str = "exec tested /busybox ping -c1 sibling";
 const FINDS_PEER: &str = "exec tested /busybox ping -c1 peer";
 
 /// What only Docker has, or has differently.
-pub fn docker() -> Vec<Row> {
+pub fn docker(release: (u32, u32)) -> Vec<Row> {
+    let mut ifname = run("--network name=NET,driver-opt=com.docker.network.endpoint.ifname=lan")
+        .shows("ip link", "lan@");
+    if release < (29, 8) {
+        ifname = ifname.reported("interface_name");
+    }
     vec![
         run("--link peer:database").pings("ping -c1 database"),
         run("--network project").then(&[
@@ -149,9 +154,7 @@ pub fn docker() -> Vec<Row> {
              IFNAME.tag=7",
         )
         .shows("sysctl net.ipv4.conf.eth0.tag", "= 7"),
-        run("--network name=NET,driver-opt=com.docker.network.endpoint.ifname=lan")
-            .shows("ip link", "lan@")
-            .reported("interface_name"),
+        ifname,
         run("--network name=NET,driver-opt=overlay-dp.alow-ip=V4.9").reported("alow-ip"),
         run("--link-local-ip 169.254.7.7")
             .shows("ip addr", "169.254.7.7")

@@ -170,16 +170,18 @@ fn deploy(bed: &Bed) -> Result<()> {
 fn other_rules_are_compared(bed: &Bed) -> Result<()> {
     let (unknown, port) = ("-m length --length 7", "-p tcp --dport 8081");
     on_worker(bed, "iptables -N f2b-web")?;
+    let mut untranslated = format!("iptables -t nat -I PREROUTING {port} -j RETURN");
+    if bed.docker(2).release()? >= (29, 8) {
+        // Otherwise docker-proxy serves these clients, and the port is open on both paths.
+        untranslated += &format!("; iptables -I INPUT {port} -j DROP");
+    }
     for (rules, has_remedy) in [
         (
             format!("iptables -I FORWARD {port} ! -s 192.0.2.1 -j DROP"),
             true,
         ),
         (format!("iptables-legacy -I FORWARD {port} -j DROP"), true),
-        (
-            format!("iptables -t nat -I PREROUTING {port} -j RETURN"),
-            true,
-        ),
+        (untranslated, true),
         (
             format!(
                 "iptables -I DOCKER-USER {port} -j DROP; iptables -I DOCKER-USER {unknown} -j DROP"

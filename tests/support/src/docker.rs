@@ -255,6 +255,16 @@ impl Dockerd {
         self.docker(&format!("inspect -f {{{{{what}}}}} {name}"))
     }
 
+    /// The daemon's major and minor version.
+    ///
+    /// # Errors
+    /// Same as [`Dockerd::docker`].
+    pub fn release(&self) -> Result<(u32, u32)> {
+        let version = self.docker("version -f {{.Server.Version}}")?;
+        let mut numbers = version.split('.').map_while(|part| part.parse().ok());
+        numbers.next().zip(numbers.next()).context(version.clone())
+    }
+
     /// Creates the image [`IMAGE`] from busybox, which must be Debian's busybox-static, and from
     /// other programs of this machine with the libraries they need.
     ///

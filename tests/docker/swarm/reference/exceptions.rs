@@ -8,7 +8,8 @@ pub const STALE_VIP: &str = "stale-vip";
 /// Docker's resolver has a VIP that its service has lost. We remove it, and list the tasks with the
 /// name if they are in dnsrr mode, or if the new VIP also leads to others.
 pub const FORMER_VIP: &str = "former-vip";
-/// No ready task has a name, but Swarm wants one for a service with that name. We answer with its VIP.
+/// No ready task has a name, but Swarm wants one for a service that has had it. We answer with its VIP, even if a
+/// later network has the name.
 pub const WAITING_VIP: &str = "waiting-vip";
 /// Old tasks have a port that is now in another service's spec. Only that service gets connections.
 pub const MOVED_PORT: &str = "moved-port";

@@ -90,13 +90,10 @@ impl<'a> Observer<'a> {
             verdict = evaluate(&ours, &local, &meanings);
             self.comparison.exceptions.insert(DOCKERS_CHOICE);
         }
-        if verdict.is_err() && meanings.iter().all(|meaning| meaning.tasks.is_empty()) {
+        if verdict.is_err() && may_be_kept(&ours, &local, &meanings) {
             let short = name.rsplit_once('.').map_or(name, |(short, _)| short);
             let wanted = &self.ours.wanted_vips(name)? | &self.ours.wanted_vips(short)?;
-            let has_only_vips = local
-                .iter()
-                .all(|(_, owner)| matches!(owner, Owner::Vip(_)));
-            if has_only_vips && !ips.is_empty() && ips.is_subset(&wanted) {
+            if ips.is_subset(&wanted) {
                 verdict = Ok(vec![WAITING_VIP]);
             }
         }
@@ -244,4 +241,21 @@ fn identify<'a>(deployment: &Deployment<'a>, ip: Ipv4Addr) -> Address<'a> {
         Owner::Unknown(ip)
     };
     (network, owner)
+}
+
+/// Whether our answer is in a network where neither a ready task nor Docker has the name, and no earlier network has
+/// it. Docker tries the networks in the order of their names.
+fn may_be_kept(
+    ours: &Answer<'_>,
+    dockers: &BTreeSet<Address<'_>>,
+    meanings: &[Meaning<'_>],
+) -> bool {
+    let Some((own, _)) = ours.keys().next() else {
+        return false;
+    };
+    let mut earlier = meanings.iter().filter(|meaning| meaning.network <= *own);
+    earlier.all(|meaning| meaning.tasks.is_empty())
+        && dockers
+            .iter()
+            .all(|(network, owner)| network > own || matches!(owner, Owner::Vip(_)))
 }
