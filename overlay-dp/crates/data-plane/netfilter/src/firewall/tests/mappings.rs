@@ -209,7 +209,7 @@ fn tasks_pass_the_forward_chains_from_29_10_on() {
     }
     let open_bridge = DOCKERS.replace(
         "FORWARD -i docker_gwbridge -o docker_gwbridge -j DROP",
-        "FORWARD -j RETURN",
+        "FORWARD -i docker_gwbridge -o docker_gwbridge -j ACCEPT",
     );
     let found = changes_with((29, 10), &[&input, WITH_PROXY, &open_bridge], Agent, &[]);
     assert!(

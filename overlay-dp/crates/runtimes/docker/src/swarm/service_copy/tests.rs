@@ -56,7 +56,7 @@ fn web(networks: &str, ports: &str, labels: Value) -> SwarmService {
     ]);
     let service = json!({
         "ID": "id",
-        "Spec": {"Name": "web", "EndpointSpec": {}, "Labels": labels, "TaskTemplate": {"Networks": Vec::from_iter(networks)}},
+        "Spec": {"Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "EndpointSpec": {}, "Labels": labels, "TaskTemplate": {"Networks": Vec::from_iter(networks)}},
         "Endpoint": {"Ports": Vec::from_iter(ports), "VirtualIPs": vips},
     });
     serde_json::from_value(service).unwrap()
